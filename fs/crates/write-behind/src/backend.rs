@@ -1,20 +1,27 @@
 //! [`LeasedBackend`]: answers calls under leases, and gets the leases that are missing.
 //!
+//! A *lease* is the leader's permission to read an inode (shared) or to change it (exclusive) without asking
+//! the cluster. The leader *recalls* it when another node needs it. All leases belong to the node's
+//! *session*, its connection to the cluster, and end with it. The *log* is Raft's, and the *mount log* is
+//! memory that outlives the daemon, from which the next daemon continues after a crash.
+//!
 //! The POSIX layer calls this backend for each read and change. `state.rs` decides under one lock whether the
 //! node can answer from memory, and otherwise says what is missing: a lease, log entries, inode numbers or a
 //! commit. The loop in [`WriteBehindShared::attempt`] waits for that outside of the lock, and then has
 //! everything decided again, because anything may have changed meanwhile.
 //!
-//! A change ends in one of three ways. Most are made in memory, and the flusher commits them later. A
-//! *direct* change is one that only the cluster can decide: the node holds its leases, commits the queue, and
-//! proposes it. A change that needs no lease goes straight to the inner backend, as do the calls about
-//! chunks.
+//! A change ends in one of three ways. Most are made in memory and wait in a *queue*, which a task, the
+//! *flusher*, commits later. To *flush* is to wait for that commit. A *direct* change is one that only the
+//! cluster can decide: the node holds its leases, commits the queue, and proposes it. A change that needs no
+//! lease goes straight to the inner backend, as do the calls about chunks.
 //!
 //! # Invariants
 //! - Granted leases arrive *pinned*: a recall waits until the call has used them. Otherwise two nodes could
 //!   take a lease from each other forever.
-//! - A call keeps no pins while it waits for other leases, so two nodes never wait for each other. It also
-//!   drops them if this node's log lags for long.
+//! - A call keeps no pins while it waits for other leases, so two nodes never wait for each other.
+//! - A call also drops its pins before other waits that can be long: for a flush, for a log that lags far
+//!   behind, for the renewal of the session, or for the end of a pause. It then requests the leases again if
+//!   it has lost them.
 //! - A direct change runs to its end even if its caller goes away, because its leases must stay until the
 //!   outcome is known.
 
@@ -51,12 +58,13 @@ use super::guards::{AwaitedLeases, InodeGate, PinGuard};
 use super::pending::Files;
 use super::state::{Attempt, RequestedChange, WriteBehindState, stopping};
 
-/// How often a change close to a quota's limit waits for a flush, at most.
+/// How many flushes a change may wait for in order to learn the exact usage of its quota. After that, it is
+/// refused.
 const QUOTA_FLUSHES_MAX: u32 = 8;
 /// A call keeps its leases from other nodes for this time, while it waits for this node's log.
 const PINNED_WAIT: Duration = Duration::from_secs(1);
-/// Replaces [`PINNED_WAIT`] once the call has seen that the log lags less than this. The other nodes would
-/// wait longer for the leases of a dead node.
+/// Replaces [`PINNED_WAIT`] once the call has seen that the log lags less than this. It is tolerable, because
+/// the other nodes would wait even longer if this node were dead.
 const TOLERATED_LAG_MAX: Duration = Duration::from_secs(4);
 /// How often a change that a quota refuses waits for the space of removed files, at most.
 const QUOTA_WAITS_MAX: u32 = 8;
@@ -67,7 +75,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const SWAP_FORGET_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Whether `op` is a *swap*: the one log entry in which a command, such as a restore, replaces or removes all
-/// its volumes or files together. A group of snapshots replaces nothing.
+/// its volumes or files together. An entry that only takes several snapshots together is no swap, because it
+/// replaces nothing.
 fn is_swap(op: &Op) -> bool {
     let is_snapshot = |op: &VolumeOp| matches!(op, VolumeOp::Snapshot { .. });
     matches!(op, Op::Volume(VolumeOp::Together(ops)) if !ops.iter().all(is_snapshot))
@@ -96,12 +105,13 @@ pub(super) struct WriteBehindShared {
     pub(super) options: WriteBehindOptions,
     pub(super) log: Arc<MountLog>,
     state: Mutex<WriteBehindState>,
+    /// Changes that this node acknowledged and then lost. fsync reports them.
     pub(super) losses: Arc<Losses>,
     /// Notified when the state has changed, so that waiting calls try again.
     pub(super) changed: Notify,
     pub(super) wake_flusher: Notify,
-    /// Whether the devices refuse chunks. The log then carries the accepted bytes, and the cluster counts as
-    /// full.
+    /// Whether the devices refuse chunks, the pieces in which larger amounts of file data are stored. Raft's
+    /// log then carries the bytes that this node has acknowledged already, and the cluster counts as full.
     pub(super) refuses_chunks: watch::Sender<bool>,
     pub(super) open_orphans: OpenOrphans,
     /// Reads the committed state with the pending changes over it.
@@ -113,8 +123,8 @@ pub(super) struct WriteBehindShared {
 
 impl WriteBehindShared {
     pub(super) fn state(&self) -> MutexGuard<'_, WriteBehindState> {
-        // `parking_lot` does not poison the lock after a panic. Every change of the state is complete before
-        // anything can panic.
+        // `parking_lot` does not poison the lock after a panic. It need not: a panic aborts the daemon, so no
+        // call sees a half-changed state.
         //
         // A thread that reads the kernel's requests may wait for the device while it has the lock. One thread
         // polls all tasks, so a task must not simply block here: it would stop the heartbeats, too.
@@ -130,11 +140,11 @@ impl WriteBehindShared {
         self.kernel_cache.get().and_then(Weak::upgrade)
     }
 
-    /// The session has ended: drops its leases, its uncommitted changes and the kernel's pages.
+    /// Handles the end of `session`: drops its leases, its uncommitted changes and the kernel's pages.
     pub(super) fn end_session(&self, session: SessionId) {
         let kernel_cache = self.kernel_cache();
-        // The layer above must know it before any call fails, because an application that gets an error may
-        // close its files, and open them again.
+        // The POSIX layer must learn of the end before any call fails, because an application that gets an
+        // error may close its files, and open them again.
         if let Some(kernel_cache) = &kernel_cache {
             kernel_cache.session_over(session);
         }
@@ -186,8 +196,9 @@ impl WriteBehindShared {
                 try_once(&mut state, pins.map_or(&[], |pins| &pins.pinned.keys))?
             };
 
-            // A grant pins its leases until the call takes it. A call that now waits for something else, such
-            // as the end of a recall, would never take it. So that call drops its request.
+            // A grant pins its leases until the call has received it from `request`. A call that now waits
+            // for something else, such as the end of a recall, would not receive it, and so would block that
+            // recall. Such a call drops its request.
             if !matches!(outcome, Err(Attempt::Acquire(_))) {
                 drop(request.take());
             }
@@ -200,8 +211,8 @@ impl WriteBehindShared {
                     drop(pins.take());
                     let mut awaited = match request.take() {
                         Some(awaited) if awaited.leases == leases => awaited,
-                        // Only a call's first request evicts unused leases. If there are few of them, a
-                        // second eviction would take those that this call has just got.
+                        // Only a call's first request evicts unused leases. If the node has few unused ones,
+                        // a second eviction would release those that this call has just got.
                         _ => self.request(leases, std::mem::take(&mut may_evict)),
                     };
 
@@ -225,8 +236,8 @@ impl WriteBehindShared {
                     drop(pins.take());
                     flushes += 1;
                     if flushes > QUOTA_FLUSHES_MAX {
-                        // Other calls keep writing, so the exact usage stays unknown. The upper limit of the
-                        // pending changes decides.
+                        // Other calls keep writing, so the exact usage stays unknown. The estimate, which
+                        // counts the pending changes with their upper bound, is taken as final.
                         return Err(BackendError::Meta(Refusal::QuotaExceeded.into()));
                     }
                     self.flush(&Files::These(files)).await?;
@@ -346,7 +357,8 @@ impl WriteBehindShared {
     }
 
     /// Proposes a change that only the cluster can decide, after the queue and the bytes of its files have
-    /// committed. `gate` keeps other changes away from its inodes meanwhile.
+    /// committed. `gate` keeps other changes away from its inodes meanwhile. It also keeps their leases
+    /// pinned.
     async fn propose_direct(
         self: Arc<Self>,
         gate: InodeGate,
@@ -393,7 +405,8 @@ impl WriteBehindShared {
         let until = self.state().leases.kernel_cached_until(keys);
         let forgetting = keys.iter().map(|&key| {
             let shared = Arc::clone(self);
-            // In a task, because a notification that has begun must be noted also after the timeout.
+            // In a task of its own, so that the timeout below does not cancel it: the lease must learn when a
+            // notification that has begun has reached the kernel.
             task::spawn(async move { shared.forget_kernel_answers(key, until).await })
         });
         let _ = tokio::time::timeout(SWAP_FORGET_WAIT_MAX, join_all(forgetting)).await;
@@ -448,9 +461,10 @@ impl WriteBehindShared {
                 applied: self.applied(),
             })?;
 
-            // A lock, and the write-back of mapped pages, can happen under a shared lease, which tells the
-            // leader only of a read. But they conflict with a silent node that writes the file. So they are
-            // noted here, under the lock of the state, before the lease can be released.
+            // A silent node loses its session if another node does more than read a file that it writes. The
+            // leader usually sees that from a request for an exclusive lease. But a lock, and the write-back
+            // of mapped pages, can happen under a shared lease. So they are recorded here, under the lock of
+            // the state, before the lease can be released.
             match (op, &attempt) {
                 (Op::Lock { ino, .. }, Attempt::Done(..) | Attempt::Direct(..)) => {
                     self.inner.note_conflicting_use(*ino)
@@ -532,7 +546,8 @@ impl WriteBehindShared {
             state.failure()?;
             let now = self.now();
             let applied = self.applied();
-            // Leases that have just been granted are enough for one read, even if they are already recalled.
+            // `pinned` has the leases that have just been granted to this call, and `attempt` has waited for
+            // their log index. They are enough for one read, even if they are already recalled.
             if pinned.is_empty() || !state.is_valid(now) {
                 match state.check_read(read_set, now, applied) {
                     Attempt::Done(..) => {}
@@ -545,8 +560,8 @@ impl WriteBehindShared {
         .await
     }
 
-    /// The uncommitted bytes, for the count of free space. Bytes for which their file has reserved space are
-    /// left out, because the reservation counts already.
+    /// The uncommitted bytes, for the count of free space. Bytes for which their file has reserved space
+    /// (`fallocate`) are left out, because the reservation counts already.
     fn unreserved_dirty_bytes(&self) -> Result<u64, BackendError> {
         let mut bytes = self.state().pending.sizes().cost_bytes as u64;
         if self.reader.reserved_bytes()? > 0 {
@@ -567,8 +582,8 @@ impl WriteBehindShared {
                 let files = {
                     let mut state = self.state();
                     state.leases.note_synced(ino);
-                    // Each fsync commits the queue, so its batches should not wait for chunks of closed
-                    // files.
+                    // Each fsync commits the queue. So while an application syncs written bytes, no batch
+                    // should wait until its closed files are stored as a chunk (`closed_files.rs`).
                     if state.pending.sizes_of(ino).written_bytes > 0 {
                         state.pause_bulk(self.now());
                     }
@@ -728,6 +743,8 @@ impl Backend for LeasedBackend {
     }
 
     async fn refresh_shared_locks(&self, ino: Ino) -> Result<(), BackendError> {
+        // Other nodes can have shared locks in memory, under shared leases. The exclusive lease recalls
+        // those, and so makes these nodes commit their locks.
         let shared = &self.shared;
         let lease = Lease::of_inode(ino, LeaseMode::Exclusive);
         let held = shared.attempt(|state, pinned| {
@@ -755,7 +772,8 @@ impl Backend for LeasedBackend {
 
     async fn until_leases_lapse(&self, time: Duration) {
         loop {
-            // A daemon that continues a mount can get a call before its first confirmation.
+            // A daemon that continues a mount can get a call before the leader has first renewed its session.
+            // The time then counts from the daemon's start.
             let valid_until = self.shared.state().valid_until.max(self.started_at);
             let left = (valid_until + time).since(self.shared.now());
             if left.is_zero() {

@@ -2,28 +2,33 @@
 //! linked.
 //!
 //! # The order
-//! Names and attributes commit through one ordered queue, but written bytes wait outside of it. If the node
-//! died, a later change could thus survive without them: a rename without the file's contents, or the removal
-//! of a source without its copy. With the default options, these rules prevent that:
+//! A node acknowledges changes from memory, and commits them later. Names and attributes commit through one
+//! ordered queue, but written bytes wait outside of it. If the node died, a later change could thus survive
+//! without them: a rename without the file's contents, or the removal of a source without its copy. With the
+//! default options, these rules prevent that:
 //!
 //! | call | its file has up to 256 KiB of uncommitted bytes | it has more |
 //! |---|---|---|
 //! | close | They enter the queue, so no later change passes them. | The call waits for their commit. |
 //! | rename, link | They enter the queue before the change. | The call waits for their commit, once. |
 //!
-//! A large file stays outside because it would hold up the queue, and with it the calls of other
-//! applications. A removal or a truncation needs no rule, because it commits after the queue's earlier
-//! entries.
+//! The table counts the bytes that no earlier close, rename or link has put into the queue. A file without a
+//! name is exempt, because nobody finds it after the node's death. A large file stays outside because it
+//! would hold up the queue, and with it the calls of other applications. A removal or a truncation needs no
+//! rule, because it commits after the queue's earlier entries.
 //!
-//! A close also waits if its bytes end a copy of over 256 KiB, or if the queue has too many closed bytes:
-//! - The limit is 1 MiB while no application has synced written bytes for 30 seconds. A batch then stores its
-//!   closed files as one chunk (*bulk*). In the log, the leader would write them a second time.
-//! - Otherwise it is 256 KiB, and the files travel in the log. Each fsync commits the queue, and would wait
-//!   for that chunk.
+//! A close also waits if over 256 KiB were written since the open or the last such wait, even if most of them
+//! have committed. And it waits if the queue has too many bytes of closed files:
+//! - The limit is 1 MiB while no application has synced written bytes for 30 seconds. The closed files of a
+//!   commit are then stored together as one *chunk*, outside of Raft's log (*bulk*). Bytes in the log are
+//!   written twice, because the leader later moves them into chunks.
+//! - Otherwise it is 256 KiB, and the files travel in the log. The reason is that each fsync commits the
+//!   queue, and would have to wait for such a chunk.
 //!
 //! # Early commits
 //! Without an fsync, changes wait for up to 5 seconds. A close after a write, a rename and a link get an
-//! *early commit* at the flusher's next tick of 500 ms, as far as a budget allows: see [`EarlyCommits`].
+//! *early commit* at the next tick of the flusher (the task that commits), every 500 ms, as far as a budget
+//! allows: see [`EarlyCommits`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -61,9 +66,9 @@ enum FinishedChange {
     Upload,
     /// A change that adds little, such as a session file that PHP rewrites. It may use the whole budget.
     Tiny,
-    /// A further close of the same open file after an earlier one with written bytes, except for its last
-    /// close. Each command of a script closes the script's log in this way, and finishes nothing. It may use
-    /// [`REPEATED_COMMITS_MAX`] of the budget.
+    /// A close of a descriptor whose open file has seen a close after a write before, and may have further
+    /// descriptors. Each command of a script closes its copy of the script's log in this way, and finishes
+    /// nothing. It may use [`REPEATED_COMMITS_MAX`] of the budget.
     Repeated,
 }
 
@@ -129,6 +134,8 @@ impl WriteBehindState {
 
         // Without an upload in the queue, the commit needs the budget.
         if !self.pending.has_queued(early.uploads_upto) {
+            // When the budget would be whole again after this commit. Each used commit adds one interval, so
+            // a commit is allowed if that moment is at most `commits_max` intervals away.
             let refilled_at = early.refilled_at.max(now) + REFILL_INTERVAL;
             let is_allowed = |upto, commits_max: u32| {
                 refilled_at <= now + REFILL_INTERVAL * commits_max && self.pending.has_queued(upto)
@@ -154,8 +161,8 @@ impl WriteBehindState {
         close: FileClose,
         now: Moment,
     ) -> Result<bool, BackendError> {
-        // The kernel may be repeating a close during which the last daemon ended. If the session ended, too,
-        // this daemon has never had the bytes, and must not report success.
+        // The kernel may be repeating a close during which the last daemon ended. If the node's session has
+        // ended, too, this daemon has never had the bytes, and must not report success.
         self.failure()?;
 
         let limit_bytes = self.options.closed_bytes_max;
@@ -201,7 +208,8 @@ impl WriteBehindState {
         }
     }
 
-    /// Puts the file's bytes into the queue, as closed ones. Returns false if they are too many.
+    /// Puts the file's bytes into the queue, as closed ones. Returns false if they are too many, so that the
+    /// caller must wait for their commit.
     fn queue_if_small(&mut self, ino: Ino) -> Result<bool, KvError> {
         let sizes = self.pending.sizes_of(ino);
         let open_bytes = sizes.cost_bytes - sizes.closed_bytes;

@@ -19,7 +19,7 @@ pub(super) const RANGE_OVERHEAD_BYTES: usize = 128;
 /// The mount log keeps each uncommitted change for the next daemon, in case this one ends.
 const RECORD_BYTES: usize = 1024;
 
-/// Changes of a file's contents: first a truncation, then writes.
+/// Changes of a file's contents: first a truncation (the *cut*), then writes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Layer {
     /// The file was truncated here: nothing of the layers below is visible from this offset on.
@@ -38,7 +38,7 @@ impl Layer {
         self.cut.is_none() && self.ranges.is_empty()
     }
 
-    /// Estimated memory for the changes that are still visible.
+    /// Estimated memory for the changes that are still visible. The cut counts like a range without bytes.
     pub(super) fn cost_bytes(&self) -> usize {
         self.bytes + (self.ranges.len() + usize::from(self.cut.is_some())) * RANGE_OVERHEAD_BYTES
     }
@@ -105,6 +105,7 @@ impl Layer {
 
     /// Drops the written bytes in `start..end`. A range that reaches beyond keeps its outer parts.
     fn clear(&mut self, start: u64, end: u64) {
+        // The ranges do not overlap, so only the last one before `start` can reach into the interval.
         let before = self.ranges.range(..start).next_back().map(|(offset, _)| *offset);
         let inside = self.ranges.range(start..end).map(|(offset, _)| *offset);
         let touched: Vec<u64> = before.into_iter().chain(inside).collect();

@@ -4,10 +4,11 @@
 //! layers, which a read sees over the committed contents. Writes and truncations go into the top one, the
 //! *active* layer. When its bytes must commit, it becomes a *part*, and a new active layer begins. A part
 //! passes these stages:
-//! 1. *Storing*, only for large amounts: a store operation writes its bytes as chunks. The log carries the
-//!    bytes of other parts itself.
+//! 1. *Storing*, only for large amounts: a *store operation* writes its bytes as chunks, immutable pieces on
+//!    the devices of several nodes. The bytes of other parts travel in Raft's log.
 //! 2. *Queued*: it has an entry in the node's queue of changes.
-//! 3. *Batched*: it is in the batch that is being committed. After the commit, it is dropped.
+//! 3. *Batched*: it is in the *batch*, the front of the queue that is being committed. After the commit, it
+//!    is dropped.
 //!
 //! The parts of a file commit oldest first, so newer bytes always end up on top. A part that is ready
 //! therefore waits for an older one that is still being stored. `Pending` owns all dirty files and the queue,
@@ -28,7 +29,8 @@ use raftstore::meta::{FileState, Ino, Piece, ProjectId};
 pub(super) use self::invariants::QueuedParts;
 use super::dirty::{Layer, runs};
 
-/// Longest run of bytes in one piece. It fits into a chunk.
+/// A *run* is a range of consecutive bytes that commits as one piece. This is the longest one, which still
+/// fits into a chunk.
 const RUN_BYTES_MAX: usize = 1 << 20;
 
 /// Number of a change, and when it was made.
@@ -81,7 +83,8 @@ struct Part {
     /// The file's attributes after the last write of this part.
     state: FileState,
     route: PartRoute,
-    /// A close, a rename or a link has covered these bytes, so they count against the limit for closed files.
+    /// A close, a rename or a link has covered these bytes, so they count against the limit beyond which a
+    /// close waits for the commit (`closed_files.rs`).
     is_closed: bool,
     is_batched: bool,
 }
@@ -107,8 +110,8 @@ impl Part {
     }
 }
 
-/// Memory and bytes of a [`DirtyFile`], or of all of them. Bytes *wait* if they are neither in a batch nor on
-/// their way through chunks.
+/// Memory and bytes of a [`DirtyFile`], or of all of them. Bytes *wait* if they are in the active layer, or
+/// in a part for the log that is in no batch yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Sizes {
     /// Written bytes alone.
@@ -174,14 +177,15 @@ impl Sizes {
 /// - The parts are in the order of their changes, and no closed part follows an open one.
 /// - The file has uncommitted changes, no layer has a byte twice, and each total is its sum.
 pub(super) struct DirtyFile {
-    /// The project whose quota the bytes use.
+    /// The project, a directory tree, whose quota the bytes use.
     project: ProjectId,
     /// Oldest first. They are committed in this order.
     parts: VecDeque<Part>,
     /// The total of `parts`. It is kept up to date, because a sum can be slow: a daemon that continues the
     /// mount of an earlier one can have a part for each write.
     part_sizes: Sizes,
-    /// This many parts at the front have an entry in the queue. The next one is being stored.
+    /// This many parts at the front have an entry in the queue. If a further part follows, it is being
+    /// stored.
     queued: usize,
     /// This many parts at the front are in the batch that is being committed.
     batched: usize,
@@ -192,8 +196,9 @@ pub(super) struct DirtyFile {
     /// Nobody can read the file once all changes up to this number are committed: it has lost its last name
     /// and is not open.
     unreadable_since: Option<u64>,
-    /// Batches do not take the active bytes along unasked, as they do with other small files. Either the file
-    /// has no name, or it is a database, whose application syncs it when it must be safe.
+    /// A batch usually takes the active bytes of small files along, so that later changes do not commit
+    /// before them. It leaves this file out. Either the file has no name, or it is a database, whose
+    /// application syncs it when it must be safe.
     pub(super) may_lag: bool,
 }
 
@@ -330,7 +335,7 @@ impl DirtyFile {
     /// Lets the log carry all bytes that are not in chunks yet, and makes a part of the active ones.
     ///
     /// That includes parts that are being stored. Their store operation can also have the large files of
-    /// other applications, for which this file must not wait. So its result is ignored.
+    /// other applications, for which this file must not wait. So these parts will ignore its result.
     ///
     /// `has_last_entry` says that the last entry of the queue belongs to this file, and is in no batch. The
     /// active bytes then join that part.
@@ -398,8 +403,8 @@ impl DirtyFile {
         self.active = Layer::default();
 
         let dropped_bytes = logged_bytes - self.part_sizes.logged_bytes;
-        // The mount log frees the changes of a file in their order. So the dropped ones take memory there
-        // until the last queued part has committed.
+        // The mount log, which keeps uncommitted changes for the next daemon, frees those of a file in their
+        // order. So the dropped ones take memory there until the last queued part has committed.
         if let Some(last) = self.parts.back_mut() {
             last.edit(&mut self.part_sizes, |last| {
                 last.layer.logged_bytes += dropped_bytes

@@ -1,10 +1,11 @@
 //! Requests leases ahead for an application that reads or changes one file after the other, such as `cp -a`,
-//! `chown -R` or `rm -r`. Otherwise it would wait for the leader at each file.
+//! `chown -R` or `rm -r`. A *lease* is the leader's permission to use an inode, so the application would
+//! otherwise wait for the leader at each file.
 //!
-//! A *run* is a series of files that were used in the order in which `find` visits them. Whenever a call
-//! lacks a lease, `state.rs` calls [`RecentRuns::requests_ahead`]. That checks whether a recent run has
-//! expected the file, and otherwise begins a new run. It then walks the tree from that file on, requests the
-//! leases of the next entries, and remembers them as the files that the run expects.
+//! A *run* is a series of files that were used in the order in which `find` visits them. When a call other
+//! than a write or a lock lacks a lease, `state.rs` calls [`RecentRuns::requests_ahead`]. That checks whether
+//! a recent run has expected the file, and otherwise begins a new run. It then walks the tree from that file
+//! on, requests the leases of the next entries, and remembers them as the files that the run expects.
 //!
 //! No call waits for these requests, so a wrong guess cannot make an answer wrong. But it takes leases from
 //! other nodes. Three rules keep that cost small:
@@ -28,12 +29,13 @@ const RUNS_MAX: usize = 8;
 const RUN_FILES_MIN: usize = 4;
 /// A run gets this many leases for each file that it has used, so a wrong guess takes few from other nodes.
 const AHEAD_FACTOR: usize = 4;
-/// The most leases that a run gets ahead at a time. It pays to ask for many: a recall can take 120 ms,
-/// whether for one lease or for many.
+/// The most leases that a run gets ahead at a time. It pays to ask for many: taking leases back from another
+/// node can take 120 ms, whether for one lease or for many.
 const AHEAD_LEASES_MAX: usize = 1024;
 /// A skipped file cancels this many used ones. A cleanup of old files must not take the leases of the others.
 const SKIP_COST: usize = 4;
-/// A run may continue at one of this many entries after the requested ones.
+/// A run also expects this many entries after those whose leases it has requested. The application's next
+/// missing lease will be among them.
 const FOLLOWING_ENTRIES: usize = 32;
 /// Leases in one request. The leader grants a request only as a whole, and checks all its leases again after
 /// each release, so a large request is slow.
@@ -57,8 +59,9 @@ struct FileRun {
 struct ExpectedFile {
     /// The file's position among the expected ones.
     distance: usize,
-    /// The node had the lease already. Skipping such a file costs the run nothing: an application that
-    /// replaces files does not visit the new ones, which stand at the listing's end.
+    /// The node had the lease already. Skipping such a file costs the run nothing. An application that
+    /// replaces files adds new ones at the end of the listing, whose leases the node has, and does not visit
+    /// those.
     was_leased: bool,
     /// A call has needed the lease since.
     is_used: bool,
@@ -80,10 +83,12 @@ impl FileRun {
         };
         let used = passed().filter(|file| file.is_used).count();
         let skipped = passed().filter(|file| !file.is_used && !file.was_leased).count();
+        // The 1 is the file of `lease` itself.
         (self.files + used + 1).checked_sub(SKIP_COST * skipped)
     }
 
-    /// Whether the walk is in a part of the tree that the application is known to visit.
+    /// Whether the walk is in a part of the tree that the application is known to visit. That is the run's
+    /// lowest common directory, and for a recursive run also all below it.
     fn covers(&self, walk: &TreeWalk) -> bool {
         let levels = if self.is_recursive { usize::MAX } else { 1 };
         let mut directories = walk.path().rev().take(levels);
@@ -111,7 +116,8 @@ impl RecentRuns {
         }
     }
 
-    /// Whether the most recent run has yet to use this file. Then its lease must not be evicted as unused.
+    /// Whether the most recent run has yet to use this file. Then the node should not give its lease back as
+    /// unused.
     pub(super) fn expects(&self, key: LeaseKey) -> bool {
         let run = self.runs.front().filter(|run| run.files >= RUN_FILES_MIN);
         run.and_then(|run| run.expected.get(&key))
@@ -179,7 +185,8 @@ impl RecentRuns {
             if !was_leased && !requested.contains(&lease.key) {
                 group.insert(lease);
                 // The request includes the file's directories. Another node may have created the file, and
-                // not told the leader of its lease yet. It does so before it releases the directory.
+                // then has its lease without the leader's knowledge. It tells the leader before it releases
+                // the directory, so the grant cannot miss that conflict.
                 let path = walk.path().skip_while(|ino| run.common_path.last() != Some(ino));
                 let mode = LeaseMode::Shared;
                 group.extend(path.map(|ino| Lease::of_inode(ino, mode)).filter(is_missing));

@@ -1,15 +1,23 @@
 //! The flushes that wait until changes of this node are committed.
 //!
-//! A *flush* is the wait of an fsync, a close, a recall or another call. It covers all queued changes that
-//! were made before it, but written bytes only of the files that it names. The flusher reads the waiting
-//! flushes to choose its next batch, and calls [`FlushRequests::complete`] after each step. A flush succeeds
-//! only once all that it covers has committed, and fails if that is lost.
+//! A node acknowledges changes from memory, and numbers them. Changes of names and attributes wait in a
+//! queue, and written bytes in their file. A task, the *flusher*, commits them in *batches*, one at a time.
+//!
+//! A *flush* is a wait for that commit: by an fsync, a close or another call, or by a node that needs a lease
+//! back. It covers all queued changes that were made before it, but written bytes only of the files that it
+//! names. The flusher reads the waiting flushes to choose its next batch, and calls
+//! [`FlushRequests::complete`] whenever changes have committed. A flush succeeds only once all that it covers
+//! has committed. If the node can commit nothing any more, as after the end of its session, all remaining
+//! flushes fail.
 //!
 //! # Group commit
-//! Threads that sync in a loop would split into two alternating batches, and each thread would wait for both.
-//! So after a batch for which threads waited, the flusher delays the next one until as many flushes have
-//! arrived again. The delay is at most a quarter of the last batch's duration, from 1 to 8 ms. After a batch
-//! of less than 4 ms, it waits only for three threads or more.
+//! Threads that sync in a loop would split into two groups with alternating batches. Each fsync would wait
+//! for the other group's batch, and then for its own. So after a batch that has completed flushes, the
+//! flusher delays the next one until as many new flushes have arrived.
+//!
+//! The longest delay is a quarter of the last batch's duration, but at least 1 ms and at most 8 ms. After a
+//! batch of less than 4 ms, that is more than a quarter. So then there is a delay only if at least three
+//! flushes are expected.
 
 use std::time::Duration;
 
@@ -19,19 +27,22 @@ use tokio::sync::oneshot;
 
 use super::pending::{Files, Pending};
 
-/// The next batch is delayed by up to a quarter of the last batch's duration, so that threads released by the
-/// last one can join it.
+/// The last batch's duration, divided by this, limits the delay of the next batch. The result is kept between
+/// [`DELAY_MIN`] and [`DELAY_MAX`].
 const DELAY_SHARE: u32 = 4;
 const DELAY_MAX: Duration = Duration::from_millis(8);
-/// The shortest delay, because timers are not more precise. It ends earlier if all threads have come back.
+/// The lowest limit of a delay, because timers are not more precise. Each delay ends earlier if all expected
+/// flushes have arrived.
 const DELAY_MIN: Duration = Duration::from_millis(1);
-/// After a fast batch, [`DELAY_MIN`] is more than its share. That pays only for at least this many threads:
-/// of two, one often syncs only now and then.
+/// After a fast batch, even [`DELAY_MIN`] is a large part of the time for a commit. So that delay needs at
+/// least this many expected flushes. With only two, one often comes from a thread that seldom syncs, and the
+/// other thread would wait for it in vain.
 const GROUP_THREADS_MIN: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FlushCause {
-    /// An fsync waits. Its files may commit ahead of other open files, which other flushes take along.
+    /// An fsync waits. Its batch may commit the bytes of its files alone. For any other cause, the batch also
+    /// takes the node's small open files, so that it does not commit later writes ahead of theirs.
     Sync,
     /// Another call waits, or another node waits for a lease.
     Other,
@@ -42,7 +53,8 @@ pub(super) struct FlushRequest {
     pub(super) number: u64,
     pub(super) files: Files,
     pub(super) cause: FlushCause,
-    /// Whether the flusher has started a batch or store operation since the request arrived.
+    /// Whether the flusher has started any work since the request arrived: a batch, or a *store operation*,
+    /// which writes large amounts of bytes as chunks for a later batch.
     is_batched: bool,
     done: oneshot::Sender<Result<(), BackendError>>,
 }
@@ -51,15 +63,16 @@ pub(super) struct FlushRequest {
 #[derive(Default)]
 pub(super) struct FlushRequests {
     waiting: Vec<FlushRequest>,
-    /// How many flushes the next batch should have. The threads that the last batch has released will
-    /// probably sync again.
+    /// How many flushes the next batch should have: those that were waiting for it already, and one for each
+    /// thread that the last batch has released, because it will probably sync again.
     expected: usize,
     /// The next batch is delayed until then at most.
     delay_until: Moment,
 }
 
 impl FlushRequests {
-    /// Adds a flush. The answer arrives once its changes are committed or lost.
+    /// Adds a flush of all changes up to `number`, which is that of the node's newest change. The answer
+    /// arrives once its changes are committed or lost.
     pub(super) fn add(
         &mut self,
         number: u64,
@@ -104,7 +117,7 @@ impl FlushRequests {
         before - self.waiting.len()
     }
 
-    /// Fails all flushes, because their changes are lost.
+    /// Fails all waiting flushes, whatever they cover, because this daemon will not commit their changes.
     pub(super) fn fail(&mut self, cause: &BackendError) {
         for request in self.waiting.drain(..) {
             let _ = request.done.send(Err(cause.clone()));
@@ -125,8 +138,7 @@ impl FlushRequests {
     }
 
     /// How long to delay the next batch so that threads released by the last one can join it. `None` if no
-    /// delay is needed. Without it, threads that sync in a loop split into two alternating batches, and each
-    /// waits for both.
+    /// delay is needed.
     pub(super) fn batch_delay(&self, now: Moment) -> Option<Duration> {
         let unbatched = self.unbatched();
         let left = self.delay_until.since(now);

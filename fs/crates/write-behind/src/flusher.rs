@@ -1,23 +1,25 @@
 //! The flusher: the task that commits this node's pending changes.
 //!
-//! The node has acknowledged these changes from memory. The flusher wakes when a call or a recall waits for
-//! them, when there are many, and at each tick. It asks [`super::schedule`] for the next step until there is
-//! none, and runs each step as a task of its own:
-//! - A *batch* commits the front of the queue through Raft. It carries small amounts of data in its log
-//!   entry.
-//! - A *store operation* writes larger amounts as chunks, which a later batch commits. Batches continue
-//!   meanwhile. Each chunk takes as many ranges of as many files as fit.
+//! The node has acknowledged these changes from memory. The flusher wakes when a call waits for them, when
+//! the leader recalls the lease under which they were made, when there are many, and at each tick. It asks
+//! [`super::schedule`] for the next step until there is none, and runs each step as a task of its own:
+//! - A *batch* commits the front of the node's queue of changes through Raft. It carries small amounts of
+//!   data in its log entry.
+//! - A *store operation* writes larger amounts as *chunks*, immutable pieces on the devices of several nodes.
+//!   A later batch commits the references to them. Batches continue meanwhile. Each chunk takes as many
+//!   ranges of as many files as fit.
 //!
 //! If too few devices take a chunk, the log carries its bytes instead. From that refusal on, the cluster
-//! counts as full, so that applications get errors, and the flusher tries no further chunk of a file. It
-//! probes with a small chunk until the devices take one again.
+//! counts as full, so that applications get errors, and the flusher offers them only a small test chunk now
+//! and then. Once they take that, all is as before.
 //!
 //! # Invariants
 //! - One batch commits at a time, so changes commit in the order of the queue.
 //! - Acknowledged bytes are never dropped for lack of space.
-//! - Each step belongs to the session under which it was planned. If that has ended, its result is ignored.
+//! - Each step belongs to the *session* (the node's connection to the cluster) under which it was planned.
+//!   The end of a session drops all pending changes, so a step that ends later does not touch them.
 //! - The mount log, which outlives the daemon, has each proposal before the cluster does. So the next daemon
-//!   can find out whether the proposal has committed, and repeats no change twice.
+//!   can find out whether the proposal has committed, and makes no change twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,7 +130,8 @@ impl LeasedBackend {
         }
     }
 
-    /// The flusher's main loop. Returns only after an error that no later commit can mend.
+    /// The flusher's main loop. Returns only after an error with which this daemon cannot commit any more.
+    /// The end of a session is no such error.
     async fn push_when_due(&self) {
         let shared = self.shared();
         let mut was_valid = false;
@@ -204,7 +207,7 @@ impl WriteBehindShared {
         }
     }
 
-    /// Completes while the devices are known to refuse chunks.
+    /// Returns as soon as the devices are known to refuse chunks.
     async fn wait_for_refusal(&self) {
         // The sender lives as long as `self`, so this cannot fail.
         let _ = self.refuses_chunks.subscribe().wait_for(|refuses| *refuses).await;
@@ -223,8 +226,8 @@ impl WriteBehindShared {
     ) -> Result<Vec<StoredBytes>, BackendError> {
         let stored = tokio::select! {
             biased;
-            // While a node is silent, a refusal takes long. So once one chunk has been refused, no call waits
-            // for the refusal of another.
+            // While a node is silent, a refusal takes long. So once any chunk has been refused, the other
+            // ones count as refused without waiting.
             () = self.wait_for_refusal() => Err(BackendError::NoSpace),
             stored = self.store_chunks(files) => stored,
         };
@@ -299,8 +302,8 @@ impl WriteBehindShared {
 
         let proposals = assemble(batch);
         // The limit of the queue follows the time that its changes take to commit. A batch with chunks shares
-        // the devices with the next chunks, so its duration says little about that. The value 0 is not
-        // measured.
+        // the devices with the next chunks, so its duration says little about that. `note_batch` ignores a
+        // batch with the count 0.
         let measured_changes = match &proposals[..] {
             [only] if only.chunks.is_empty() => only.items.len(),
             _ => 0,
@@ -312,8 +315,8 @@ impl WriteBehindShared {
                 let mut state = self.state();
                 if state.session == Some(session) {
                     state.pending.change().commit();
-                    // This node gave itself the leases of the files that it created. Other nodes can see
-                    // these files now, so the leader must learn of the leases.
+                    // This node gave itself the leases of the files that it created. These files are in the
+                    // state of other nodes now, so the node *claims* the leases: it tells the leader of them.
                     if let Some(claim) = state.leases.claim() {
                         state.send_to_leader(claim);
                     }
@@ -321,6 +324,7 @@ impl WriteBehindShared {
                     self.evict(&mut state);
                 }
 
+                // A moving average, in which the newest batch counts for a quarter.
                 state.commit_time = (3 * state.commit_time + now.since(began)) / 4;
                 state.queue_limit.note_batch(measured_changes, now.since(began));
 
@@ -357,8 +361,9 @@ impl WriteBehindShared {
         Ok(())
     }
 
-    /// Commits one proposal. If `apply` does not take all its items in one log entry (`EntryFull`), the rest
-    /// follows in further ones. All items were acknowledged, so none may be left out and the order must stay.
+    /// Commits one proposal. The state machine limits the work of one log entry, and refuses the items beyond
+    /// that with `EntryFull`. Those follow in further entries. All items were acknowledged, so none may be
+    /// left out and the order must stay.
     async fn propose(&self, session: SessionId, proposal: BatchProposal) -> Result<(), BackendError> {
         let BatchProposal {
             mut items,
@@ -380,6 +385,8 @@ impl WriteBehindShared {
                 }
             };
 
+            // `done` counts the items that are decided. One that is refused for any other reason is not
+            // repeated, and may be a loss that fsync must report.
             let mut done = items.len();
             for (index, error) in refused {
                 let index = index as usize;
@@ -420,6 +427,8 @@ impl WriteBehindShared {
         }
 
         let chunks = Arc::new(chunks);
+        // There is one location for each run and one chunk for each buffer, so the defaults below are never
+        // used.
         let mut locations = locations.into_iter();
         let stored = files.iter().map(|(_, runs)| {
             let pieces = runs.iter().map(|run| {

@@ -22,7 +22,8 @@ use raftstore::meta::{Ino, Op, Project, ProjectId, Reader};
 use super::backend::WriteBehindShared;
 use super::pending::Files;
 
-/// The leader frees removed files twice a second. A file that still exists after this time counts as open.
+/// The leader frees (*reaps*) removed files twice a second. A file that still exists after this time counts
+/// as open.
 const REAP_TIMEOUT: Duration = Duration::from_secs(3);
 /// For this time, no further change waits for a removed file that counts as open.
 const OPEN_ORPHAN_TTL: Duration = Duration::from_secs(30);
@@ -35,9 +36,10 @@ const ORPHANS_MAX: usize = 1024;
 pub(super) struct OpenOrphans(Mutex<BTreeMap<Ino, Moment>>);
 
 impl WriteBehindShared {
-    /// Waits until the removals in the project of `op` have taken effect, or until one of them has freed
-    /// space. Returns true in the second case, in which another wait may free more. The caller should try
-    /// `op` again in both.
+    /// Commits the pending changes of the project of `op`, and waits for the leader to free its removed
+    /// files. Returns true if the usage has fallen during that wait, so that another wait may free more.
+    /// Returns false if there is nothing to wait for, or the time is over. The caller should try `op` again
+    /// in both cases, because the commit alone may have freed enough.
     pub(super) async fn wait_for_freed_space(&self, op: &Op) -> Result<bool, BackendError> {
         let limited = grown_inode(op).map(|ino| self.state().limited_project(ino));
         let Some((_, before)) = limited.transpose()?.flatten() else {
@@ -70,7 +72,7 @@ impl WriteBehindShared {
             () = self.inner.allow_for_reaping(REAP_TIMEOUT) => {}
         }
 
-        // The leader has had its time, and has freed nothing.
+        // The leader has had its time, and has freed nothing. So these files count as open.
         let mut open = self.open_orphans.0.lock();
         let capacity_left = ORPHANS_MAX.saturating_sub(open.len());
         open.extend(

@@ -1,8 +1,9 @@
 //! Guards that end a call's hold on leases when they are dropped.
 //!
-//! A call *pins* the leases that it uses, and the node does not return a pinned lease to the leader. A call's
-//! future can be dropped at any await, for example when its application is killed. A pin that stayed behind
-//! would make other nodes wait forever, so the guards here own the pins of calls.
+//! A *lease* is the leader's permission to use an inode, and the leader can ask for it back. A call *pins*
+//! the leases that it uses, and the node does not return a pinned lease to the leader. A call's future can be
+//! dropped at any await, for example when its application is killed. A pin that stayed behind would make
+//! other nodes wait forever, so the guards here own the pins of calls.
 //!
 //! Dropping a guard can take the lock of the state, so the caller must not hold that lock then.
 
@@ -25,7 +26,7 @@ pub(super) struct AwaitedLeases {
 
 impl Drop for AwaitedLeases {
     fn drop(&mut self) {
-        // After the close, no grant can arrive. So the next line sees each grant that was sent.
+        // Once the channel is closed, no grant can arrive. So the next line sees each grant that was sent.
         self.answer.close();
         if let Ok(granted) = self.answer.try_recv() {
             drop(PinGuard {
@@ -51,7 +52,8 @@ impl Drop for PinGuard {
 }
 
 /// The inodes of a *direct* change, which the cluster decides while this node holds the leases. Until this is
-/// dropped, no other change may touch them, and their leases stay pinned.
+/// dropped, they are *gated*: no other change on this node may touch them. Their leases stay pinned for as
+/// long.
 pub(super) struct InodeGate {
     pub(super) shared: Arc<WriteBehindShared>,
     pub(super) pinned: Pinned,

@@ -5,13 +5,14 @@
 //! POSIX layer and the backend of `cluster`, and uses leases to answer calls without a commit:
 //! - Under a shared lease, this node answers reads from its own state.
 //! - Under an exclusive lease, this node applies changes in memory and answers at once. It runs the state
-//!   machine's own `apply` on a [`raftstore::meta::Overlay`] over the committed state, so its answers are
-//!   those that the cluster will give.
+//!   machine's own `apply` on an *overlay*, a layer in memory over the committed state
+//!   ([`raftstore::meta::Overlay`]), so its answers are those that the cluster will give.
 //!
 //! Changes of names and attributes wait in a *queue*, in their order. Written bytes wait in their file, and
-//! enter the queue at its close, or when they must commit. A task, the *flusher*, commits the queue in
-//! *batches*: on fsync, when another node needs a lease, when changes get old, or when there are many. It
-//! commits one batch at a time. Changes that arrive meanwhile form the next one.
+//! enter the queue when they must commit, or at the close of a file that has few of them. A task, the
+//! *flusher*, commits the queue in *batches*: on fsync, when another node needs a lease, when changes get
+//! old, or when there are many. It commits one batch at a time. Changes that arrive meanwhile form the next
+//! one.
 //!
 //! Some changes only the cluster can decide: sharing bytes between files, or a lock for which another node
 //! waits. These are *direct* changes. This node first commits its queue, then proposes the direct change.

@@ -1,8 +1,9 @@
 //! The files on which applications wait for a file lock of another node.
 //!
 //! A node normally takes and releases locks in memory, and commits that late or never. A waiter on another
-//! node must not wait so long. So the nodes tell each other through the log:
-//! 1. The waiter's node proposes the blocked lock. One such entry serves all its waiters for the file.
+//! node must not wait so long. So the nodes tell each other through Raft's log, which each node applies:
+//! 1. The waiter's node proposes the blocked lock. That entry takes no lock. It only *announces* the wait,
+//!    for all waiters of the file on this node.
 //! 2. The holder's node applies that entry, and from then on commits a release on this file at once.
 //! 3. The committed release wakes all waiters of the file. Those that are still blocked propose their locks
 //!    again.
@@ -29,9 +30,10 @@ const HANDOFF_TIME: Duration = Duration::from_millis(20);
 struct FileWaits {
     /// An application on another node waits for a lock of the file.
     is_wanted_elsewhere: bool,
-    /// Until then, the other nodes know that an application of this node waits.
+    /// Until this moment, the other nodes know that an application of this node waits.
     announced_until: Moment,
-    /// Until then, this node's applications take no first lock on the file.
+    /// Until this moment, only those applications of this node may lock the file that have a lock on it
+    /// already.
     handoff_until: Moment,
 }
 
@@ -52,7 +54,8 @@ impl LockWaits {
         }
     }
 
-    /// The log has the release of a lock. That wakes all waiters, so what was known of them is void.
+    /// The log has the release of a lock. That wakes all waiters, so what was known of them is void. If one
+    /// of them is on another node, its turn begins.
     pub(super) fn note_freed(&mut self, ino: Ino, now: Moment) {
         if self.0.remove(&ino).is_some_and(|waits| waits.is_wanted_elsewhere) {
             self.0.entry(ino).or_default().handoff_until = now + HANDOFF_TIME;

@@ -1,9 +1,11 @@
-//! Turns a batch into the proposals that commit it.
+//! Turns a batch into the *proposals* that commit it. Each proposal is meant to become one entry of Raft's
+//! log.
 //!
-//! A batch is the front of the node's queue: changes of names, attributes and locks, and written bytes of
-//! files. Each change becomes one item of a proposal. The bytes of a file become `Op::Flush` items, whose
-//! *pieces* each say where one range of the file is: in a chunk that is stored already, or in the proposal's
-//! own payload.
+//! A batch is the front of the queue in which a node keeps what it has acknowledged and not committed:
+//! changes of names, attributes and locks, and written bytes of files. Each change becomes one item of a
+//! proposal. The bytes of a file become `Op::Flush` items, whose *pieces* each say where one range of the
+//! file is: in a *chunk*, an immutable piece of data that is stored already, or in the proposal's own
+//! payload.
 //!
 //! A log entry carries at most `CHUNK_BYTES_MAX` of payload, and an op at most `FLUSH_PIECES_MAX` pieces. So
 //! a batch can need several proposals, and a file several ops. The flusher commits them one after the other.
@@ -12,7 +14,9 @@
 //! - The items keep the order of the batch.
 //! - Only the first op for a file's bytes has their truncation (`cut`). A second one would cut off the pieces
 //!   before it.
-//! - Only the last proposal tells the mount log that the bytes of the batch's files are committed.
+//! - Each proposal has a note for the *mount log*, from which the next daemon learns what it must repeat
+//!   after a crash. Only the note of the last proposal counts the bytes of the batch's files as committed,
+//!   because a file can span several proposals.
 
 use std::sync::Arc;
 
@@ -31,7 +35,7 @@ pub(super) struct BatchProposal {
     pub(super) payload: BytesMut,
     /// What the next daemon must know if this one ends before the answer.
     pub(super) logged: LoggedBatch,
-    /// Protects the chunks to which the items refer.
+    /// Keeps the chunks to which the items refer from being deleted as unused before the commit.
     pub(super) chunks: Vec<Arc<Vec<ChunkGuard>>>,
 }
 

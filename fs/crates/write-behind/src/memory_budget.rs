@@ -1,10 +1,13 @@
 //! How much may be pending on this node, depending on the memory that its process uses.
 //!
-//! More pending changes let a burst of writes go on without waiting for the device, but the daemon should
-//! stay small. So the flusher measures the process at each tick, and pending changes get what the rest of it
-//! leaves of `memory_bytes_aim`: three quarters for written bytes, and one for the queue of other changes.
-//! Each share stays between a minimum and a maximum, so writers make progress however large the process is. A
-//! change that would pass the budget waits for a commit.
+//! A change is *pending* from its acknowledgement until its commit, and takes memory for that long. More
+//! pending changes let a burst of writes go on without waiting for the device, but the daemon should stay
+//! small. So the task that commits them measures the process twice a second, and pending changes get what the
+//! rest of it leaves of `memory_bytes_aim`: three quarters for written bytes, and one for the queue of other
+//! changes. Each share stays between a minimum and a maximum, so writers make progress however large the
+//! process is. A change that would pass the budget waits for a commit. `state.rs` checks that, and makes two
+//! exceptions: a single write always fits, and files that applications sync have a small allowance of their
+//! own.
 
 use super::WriteBehindOptions;
 
@@ -13,7 +16,7 @@ use super::WriteBehindOptions;
 pub(super) struct MemoryBudget {
     /// Limit for written bytes.
     pub(super) dirty_bytes: usize,
-    /// Limit for the queue and the overlay's rows.
+    /// Limit for the queue, and for the rows of metadata that show its changes to reads.
     pub(super) queue_bytes: usize,
 }
 
@@ -47,8 +50,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Bytes that one store operation may take, to write them as chunks. It is at most half of the budget, so
-    /// that writers can fill the other half meanwhile.
+    /// The most written bytes that leave memory together, in one operation that stores them as chunks. It is
+    /// at most half of the budget, so that writers can fill the other half meanwhile.
     pub(super) fn large_bytes(&self, options: &WriteBehindOptions) -> usize {
         options.large_bytes_max.min(self.dirty_bytes / 2)
     }

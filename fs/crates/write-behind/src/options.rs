@@ -1,17 +1,19 @@
 //! Limits of write-behind, and how they depend on the device.
 //!
-//! A node keeps changes in memory (they are *pending*), and its flusher commits them in batches. Few written
-//! bytes travel *inline*, in the batch's log entry. Larger amounts first become chunks, in a *store
-//! operation*. The options say how much may be pending, when the flusher begins, and which of the two ways it
-//! takes. The daemon derives them from the speed of its device, and the simulation makes them small.
+//! A node keeps changes in memory (they are *pending*), and its flusher commits them in batches. Small
+//! amounts of written bytes travel *inline*, in the batch's entry of Raft's log. Larger amounts first become
+//! *chunks*, immutable pieces of up to 1 MiB, in a *store operation*. Changes of names and attributes wait in
+//! a *queue*, and an *overlay* of rows shows them to reads. The options say how much may be pending, when the
+//! flusher begins, and which of the two ways it takes. The daemon derives them from the speed of its device,
+//! and the simulation makes them small.
 
 use std::time::Duration;
 
 use bramble_base::device::DeviceSpeed;
 use raftstore::meta::CHUNK_BYTES_MAX;
 
-/// A batch for which nobody waits has as many bytes as the device writes in this time. The two syncs that a
-/// batch costs are a small part of this on any device.
+/// A batch for which nobody waits has as many bytes as the device writes in this time. Its two syncs, one for
+/// the chunks and one for the log, are meant to be a small part of this.
 const BATCH_TIME: Duration = Duration::from_millis(150);
 /// The smallest such batch, for slow devices.
 const BATCH_BYTES_MIN: usize = 512 << 10;
@@ -37,19 +39,20 @@ pub struct WriteBehindOptions {
     pub dirty_bytes_min: usize,
     /// Written bytes that may be pending if memory allows. Beyond that, writers wait.
     pub dirty_bytes_max: usize,
-    /// Limit for all pending writes, including those that later ones have replaced: the mount log keeps each
-    /// write until its commit. At half of this, the flusher commits them. Beyond it, writers wait.
+    /// Limit for all pending writes, including those that later ones have replaced: the mount log, from which
+    /// the next daemon would repeat them, keeps each write until its commit. At half of this, the flusher
+    /// commits them. Beyond it, writers wait.
     pub logged_bytes_max: usize,
-    /// Additional written bytes for files that applications sync. So a database does not wait for memory that
-    /// other applications have filled.
+    /// Written bytes that a file may have pending even if the other limits are reached, if an application
+    /// syncs it. So a database does not wait for memory that other applications have filled.
     pub synced_bytes_max: usize,
     /// The most bytes that one store operation takes, and that may gather in one file for the next one.
     pub large_bytes_max: usize,
     /// From this number of pending bytes on, the flusher commits them although nobody waits.
     pub background_bytes: usize,
-    /// From this number of files with waiting bytes on, the flusher commits them although nobody waits. Each
-    /// of its plans visits all dirty files, so thousands of them would slow down every fsync. With three
-    /// times as many, further changes wait.
+    /// From this number of files with waiting bytes on, the flusher commits them although nobody waits. It
+    /// visits all such files each time it plans a step, so thousands of them would slow down every fsync.
+    /// With three times as many, further changes wait.
     pub background_files: usize,
     /// Inode numbers that a node reserves at a time.
     pub reserved_inodes: u32,
@@ -67,8 +70,8 @@ pub struct WriteBehindOptions {
     pub memory_bytes_aim: usize,
     /// A pending change is committed at this age, although nobody waits.
     pub age_max: Duration,
-    /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks. For a flush,
-    /// bytes that compress well count less.
+    /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks. If an fsync or
+    /// another call waits for the batch, bytes that compress well count less.
     pub inline_bytes_max: usize,
     /// Estimated memory for the uncommitted bytes of a closed file. Beyond that, its close waits for the
     /// commit. The limit also holds for all closed files together, which may have four times as much while no
@@ -88,7 +91,8 @@ pub struct WriteBehindOptions {
     /// The kernel may cache a name or attributes for at most this time, if the node can make it forget them
     /// earlier.
     pub cache_ttl_max: Duration,
-    /// The kernel may cache any other answer for at most this time. A recall has to wait for its end.
+    /// The kernel may cache any other answer for at most this time. When another node needs the lease, it has
+    /// to wait until such an answer has expired.
     pub unrecorded_ttl_max: Duration,
 }
 
@@ -139,7 +143,8 @@ impl WriteBehindOptions {
 
         Self {
             background_bytes: bytes_in(BATCH_TIME).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX),
-            // Data in the log is written a second time if it survives. Data in a chunk costs one more sync.
+            // Data in the log is written a second time if it survives, and data in a chunk costs one more
+            // sync. The limit is where both take the device equally long.
             inline_bytes_max: bytes_in(device.sync_latency * OVERWRITTEN_PARTS)
                 .clamp(*INLINE_BYTES.start(), *INLINE_BYTES.end()),
             ..options

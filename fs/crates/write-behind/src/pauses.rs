@@ -1,8 +1,12 @@
-//! Short times in which this node acknowledges no change of an application.
+//! Short times in which this node makes the changes of applications wait.
 //!
-//! A snapshot of one moment pauses all nodes while they commit, so that it never has a change without an
-//! earlier one on which that rests. A node also pauses after a restore. Several pauses can overlap, and
-//! `state.rs` makes changes wait while any of them lasts.
+//! Each node commits its changes later than it acknowledges them. A snapshot could thus have a change of one
+//! node, but lack an earlier change of another node on which it rests. So a snapshot of one moment pauses all
+//! nodes while they commit. A node also pauses when it applies a restore, so that no application with a
+//! replaced file writes among the restored ones.
+//!
+//! Several pauses can overlap, and `state.rs` makes changes wait while any of them lasts.
+//! [`ChangePauses::delays`] has the exceptions.
 //!
 //! Each pause ends by itself, because the node that asked for it can die. So whoever ends a pause learns
 //! whether it has really lasted until then.
@@ -35,8 +39,9 @@ impl ChangePauses {
         self.0.values().any(|end| now < *end)
     }
 
-    /// Whether `change` must wait. Locks and the kernel's write-back of mapped pages go on, because recalls
-    /// of leases wait for them. So do operations on volumes, such as the snapshot itself.
+    /// Whether `change` must wait. Locks and the kernel's write-back of mapped pages go on, because this node
+    /// may need them to end before it can return a lease that another node wants. Operations on volumes go
+    /// on, too: the snapshot itself is one.
     pub(super) fn delays(&self, change: &RequestedChange<'_>) -> bool {
         self.is_active(change.now)
             && !change.from_mapping

@@ -9,13 +9,14 @@
 //!   replace earlier ones, and no change waits for a large file. When they are ready to commit, they form a
 //!   *part*, which gets an entry in the queue (`pending/batch.rs`).
 //!
-//! One counter numbers all changes and entries. A flush or a lease remembers a number, and later asks whether
+//! One counter numbers all changes and entries. A *flush* (the wait of an fsync or a similar call) or a
+//! *lease* (the leader's permission to change an inode in memory) remembers a number, and later asks whether
 //! all up to it has committed.
 //!
-//! A call adds a change with [`Pending::apply`]. The flusher takes the front of the queue as a *batch*, and
-//! calls [`Pending::commit`] once this node has applied its log entry. Only then does the overlay drop the
-//! rows, so no read misses a change in between. Each step is also recorded in the *mount log*, from which the
-//! next daemon repeats the uncommitted changes if this one ends.
+//! A call adds a change with [`Pending::apply`]. The *flusher*, the task that commits, takes the front of the
+//! queue as a *batch*, and calls [`Pending::commit`] once this node has applied its log entry. Only then does
+//! the overlay drop the rows, so no read misses a change in between. Each step is also recorded in the *mount
+//! log*, from which the next daemon repeats the uncommitted changes if this one ends.
 //!
 //! A *project* is a directory tree whose usage is counted, for its quota. The invariants are at [`Pending`].
 
@@ -121,7 +122,8 @@ pub(super) struct Pending {
     sizes: Sizes,
     /// How many entries at the front of the queue are in the batch that is being committed.
     batched: usize,
-    /// Number of the last store operation, which stores bytes of files as chunks.
+    /// Number of the last *store operation*. Such an operation writes large amounts of bytes as chunks, to
+    /// which a later batch refers. Its files are *being stored* meanwhile.
     stores: u64,
     /// The value of `number` when the last store operation ended. Its results are in the entries up to here.
     stored_upto: u64,
@@ -129,7 +131,8 @@ pub(super) struct Pending {
     projects: BTreeMap<ProjectId, PendingUsage>,
     /// Number of the newest change or entry of the queue.
     number: u64,
-    /// All changes up to this number are committed, except for written bytes.
+    /// All changes up to this number are committed, except for written bytes. Those commit file by file, and
+    /// each dirty file knows its oldest change.
     committed: u64,
 }
 
@@ -234,8 +237,8 @@ impl Pending {
         written.chain(queued).min()
     }
 
-    /// Whether an fsync of `ino` has anything to commit. It also covers all closed files, names and
-    /// attributes.
+    /// Whether an fsync of `ino` has anything to commit. Besides the file's own bytes, an fsync covers all
+    /// closed files, names and attributes.
     pub(super) fn needs_flush(&self, ino: Ino) -> bool {
         self.dirty.contains_key(&ino) || self.sizes.closed_bytes > 0 || self.has_names()
     }
@@ -301,8 +304,9 @@ impl Pending {
     /// Applies a change in memory, to be committed later. `leases` are those that it needs. The inner error
     /// is a refusal, which has no effect.
     ///
-    /// The queue and the mount log get the result, never the request: an append, for example, with the offset
-    /// that it has got. The same request could have another result on a later state.
+    /// The queue and the mount log get what the change has done, because the same request could have another
+    /// result on a later state. For example, an append is kept at the offset that it has got, and a create
+    /// that has found an existing file is not kept at all.
     pub(super) fn apply(
         &mut self,
         proposal: &Proposal,
@@ -389,7 +393,8 @@ impl Pending {
         };
         let file = self.dirty.entry(inode.ino);
         let file = file.or_insert_with(|| DirtyFile::new(change, inode.project));
-        // Nobody finds a file without a name after a failover, so its bytes need not keep their position.
+        // If this node dies, nobody finds a file without a name. So its bytes may commit later than changes
+        // that were made after them.
         file.may_lag |= inode.nlink == 0;
         self.edit(inode.ino, |file| edit(file, change));
     }
@@ -419,12 +424,14 @@ impl Pending {
 
         if file.is_clean() {
             self.dirty.remove(&ino);
+            // The mount log takes an exclusive bound, so this covers all changes so far.
             self.log.file_committed(ino, self.number + 1);
         }
         Some(done)
     }
 
-    /// The inodes and bytes of a project that are not committed yet. Bytes that replace others count, too.
+    /// The inodes and bytes that the uncommitted changes add to a project, at most. Bytes that replace others
+    /// count, too.
     pub(super) fn project_usage(&self, project: ProjectId) -> Usage {
         let PendingUsage { files, queued, .. } = self.projects.get(&project).copied().unwrap_or_default();
         Usage {
@@ -515,6 +522,8 @@ impl Pending {
     /// entry, that is the newest change of all.
     fn newest_before(&self, position: usize) -> u64 {
         let next = self.queue.get(position).map(|queued| queued.number);
+        // The numbers between two entries belong to changes that need no entry, such as writes. So all below
+        // the next entry count.
         next.map_or(self.number, |next| next.saturating_sub(1))
     }
 
@@ -557,7 +566,8 @@ impl Pending {
             .committed(self.committed, |ino| dirty.contains_key(&ino));
     }
 
-    /// Drops everything. Returns the inodes that had uncommitted changes.
+    /// Drops everything, because the session has ended. Returns the inodes that had uncommitted changes other
+    /// than locks.
     pub(super) fn clear(&mut self) -> BTreeSet<Ino> {
         let mut inodes: BTreeSet<Ino> = self.dirty.keys().copied().collect();
         inodes.extend(self.changes(0).flat_map(|change| inodes_of(&change.item.op)));

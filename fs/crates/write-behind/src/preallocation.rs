@@ -1,9 +1,10 @@
 //! Allocates a small, empty file by writing zeros.
 //!
-//! Only the cluster can decide `fallocate`, so each call waits for two commits: that of the node's earlier
-//! changes, and its own. restic and some archivers call it for each new file, and overwrite the range at
-//! once. For an empty file, a write of zeros has the same effect, and the node can answer it from memory. If
-//! the application then overwrites the zeros, they never leave this node.
+//! A node answers most changes from memory, and commits them later. But only the cluster can decide
+//! `fallocate`, so each call waits for two commits: that of the node's earlier changes, and its own. restic
+//! and some archivers call it for each new file, and overwrite the range at once. For an empty file, a write
+//! of zeros has the same effect, and the node can answer it from memory. If the application then overwrites
+//! the zeros, they never leave this node.
 
 use bytes::Bytes;
 use raftstore::kv::KvError;
@@ -14,8 +15,8 @@ use raftstore::meta::{Data, Fallocate, Op, Reader, WriteAt};
 const ZEROS_BYTES_MAX: usize = 512 << 10;
 
 /// The write that has the effect of `op`, with its payload. `None` unless `op` allocates a small range at the
-/// start of an empty file. The result is reliable only under the file's lease, so the caller asks again in
-/// each attempt.
+/// start of an empty file. The result is reliable only while the node holds the file's lease, which keeps
+/// other nodes from changing the size. So the caller asks again after it has got the lease.
 pub(super) fn as_write(op: &Op, reader: &Reader) -> Result<Option<(Op, Bytes)>, KvError> {
     let &Op::Fallocate {
         ino,

@@ -1,16 +1,19 @@
 //! Limits the queue of uncommitted changes by the time that its commit takes.
 //!
-//! Each fsync and each recall of a lease waits for the whole queue, so a long queue of one application delays
-//! all others. No fixed length suits all clusters. So the flusher reports how long each batch took, and the
-//! limit becomes the number of changes that would commit in [`QUEUE_TIME`] at that rate. It falls at once,
-//! rises by at most an eighth for each batch, and stays between [`QUEUED_MIN`] and the option `queued_max`.
-//! Changes wait while the queue is at its limit.
+//! A node acknowledges changes of names and attributes from memory, and commits them later from one queue, in
+//! *batches*. An fsync waits for the whole queue, and so can another node that needs one of the changed
+//! inodes. So a long queue of one application delays all others. No fixed length suits all clusters. The task
+//! that commits therefore reports how long each batch took. After a large batch, the limit becomes the number
+//! of changes that would commit in [`QUEUE_TIME`] at that rate. It falls at once, rises by at most an eighth
+//! for each batch, and stays between [`QUEUED_MIN`] and the option `queued_max`, which wins if it is lower.
+//! While the queue is at its limit, changes wait, except for small writes to files that applications sync.
 
 use std::time::Duration;
 
 /// The cluster should commit a full queue within this time.
 const QUEUE_TIME: Duration = Duration::from_millis(100);
-/// A slow device takes the same time for any batch, so a shorter queue would only cost more syncs.
+/// On a slow device, the sync takes nearly all the time of a batch, whatever its size. So a shorter queue
+/// would only cost more syncs.
 const QUEUED_MIN: usize = 1024;
 /// The duration of a smaller batch says little about the time for each change.
 const MEASURED_CHANGES_MIN: usize = QUEUED_MIN / 4;

@@ -2,17 +2,19 @@
 //!
 //! A quota limits the bytes and inodes of a *project*, which is a directory tree. The node answers a change
 //! from memory, and the cluster must not refuse it later. So the check has to happen here: the committed
-//! usage, this node's pending changes and the new change must fit the limit together. `state.rs` calls
-//! [`WriteBehindState::check_quota`] as the last step before it makes a change.
+//! usage, this node's *pending* (acknowledged, but uncommitted) changes and the new change must fit the limit
+//! together. `state.rs` calls [`WriteBehindState::check_quota`] before it makes a change in memory.
 //!
 //! Pending changes count with an upper bound. If a change fails only because of them, the node commits them,
 //! which gives the exact usage, and checks again.
 //!
-//! The node does not see the pending changes of other nodes, so together they can pass a limit by a little.
-//! To keep that small, each node commits soon while a project is close to its limit.
+//! The node does not see the pending changes of other nodes, so together they can pass a limit by the amount
+//! of those changes. To keep that small, each node commits soon while a project is close to its limit.
 //!
 //! Applications expect that they can overwrite and rename files on a full disk. So bytes that replace others
-//! are free. A change that only splits an extent or lengthens a name has a higher limit, `rewrite_bytes_max`.
+//! are free. The quota also charges a few bytes for each name, and for each *extent*, the row that says where
+//! a range of a file is stored. A change that only splits an extent or lengthens a name may go up to twice
+//! the limit (`rewrite_bytes_max`).
 
 use std::time::Duration;
 
@@ -26,9 +28,9 @@ use raftstore::meta::{
 
 use super::state::{Attempt, RequestedChange, WriteBehindState};
 
-/// A project whose usage is this close to its limit is *close*: its pending changes are committed soon. All
-/// nodes together have fewer pending bytes than this. So none of them can exceed the limit by much while
-/// others use the rest of it.
+/// A project whose usage is this close to its limit is *close*: its pending changes are committed soon. The
+/// margin is several times what one node can have pending. So the nodes of a small cluster begin to commit
+/// early before their pending bytes together could pass the limit.
 const CLOSE_BYTES: u64 = 64 << 20;
 /// As [`CLOSE_BYTES`], for the number of inodes.
 const CLOSE_INODES: u64 = 65_536;
@@ -107,7 +109,8 @@ impl WriteBehindState {
         }
     }
 
-    /// Checks that `bytes` more stay within `limit`. `None` if they do. A limit of 0 allows everything.
+    /// Checks that `bytes` more stay within `limit`. `None` if they do. A limit of 0 allows everything. A
+    /// change that adds nothing is allowed even above the limit.
     fn check_growth(&self, project: &Project, bytes: u64, limit: u64) -> Option<Attempt> {
         let without_pending = project.usage.allocated_bytes.saturating_add(bytes);
         let with_pending = without_pending.saturating_add(self.pending.growth_bytes_max(project.id));
@@ -162,8 +165,9 @@ impl WriteBehindState {
         Ok(self.check_growth(project, split as u64, project.limits.rewrite_bytes_max()))
     }
 
-    /// The outcome for a change that would exceed the limit. If that may only be so because pending changes
-    /// count with their upper bound, they are flushed first to get the exact usage.
+    /// The outcome for a change that would exceed the limit. `may_fit_after_flush` says that the pending
+    /// changes, which count with their upper bound, may be the only reason. Then they are flushed (committed)
+    /// first, to get the exact usage.
     fn quota_exceeded(&self, project: ProjectId, may_fit_after_flush: bool) -> Attempt {
         if may_fit_after_flush {
             Attempt::Flush(self.pending.files_of_project(project))

@@ -1,9 +1,10 @@
 //! Handles the leader's messages about leases, and returns a lease that another node needs.
 //!
-//! Under a lease, this node may have changed an inode in memory, and its kernel may have cached names,
-//! attributes and pages. The next holder must see those changes, and this node must not show old data
-//! afterwards. So for each *recall*, a task runs [`give_up`], which undoes all reliance on the lease before
-//! it releases it.
+//! A *lease* is the leader's permission to read an inode (shared) or to change it (exclusive) without asking
+//! the cluster. Under it, this node may have changed the inode in memory, and its kernel may have cached
+//! names, attributes and pages. The next holder must see those changes, and this node must not show old data
+//! afterwards. So when the leader *recalls* a lease, a task runs [`give_up`], which undoes all reliance on
+//! the lease before it releases it.
 //!
 //! Applications go on meanwhile, and can make the kernel cache the inode again. So the task is a loop.
 //! [`WriteBehindShared::try_release`] checks all conditions under the lock of the state, and either releases
@@ -13,11 +14,12 @@
 //! keeps the lease for a moment, and one commit pays for many calls.
 //!
 //! # Invariants
-//! When the node releases a lease:
+//! When the node releases a recalled lease:
 //! - no call uses it, and all changes under it are committed;
 //! - the kernel has forgotten the names and attributes that rely on it, unless a shared lease remains;
 //! - the kernel's pages have been dropped, unless [`FORGET_TRIES`] tries were not enough;
-//! - the leader has been told of the leases of all files that this node has created.
+//! - the node has *claimed* the files that it has created: it has told the leader of their leases, which it
+//!   took without a request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,16 +40,16 @@ use super::pending::Files;
 const FORGET_TRIES: u32 = 8;
 /// While the kernel drops pages, a recall looks for a deadlock at this interval.
 const DEADLOCK_INTERVAL: Duration = Duration::from_secs(2);
-/// A series of changes delays a recall for at most this time. So do young locks, which are those that were
-/// taken within this time.
+/// An application that keeps changing the inode delays a recall for at most this time. So do *young* file
+/// locks: uncommitted ones that were taken within this time.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(60);
 /// A pause of this length between two changes ends the hold.
 const HOLD_PAUSE: Duration = Duration::from_millis(2);
 /// An application that reads through a file delays a recall for this time, because it loses its cached pages
 /// with the lease. The time is fixed: the daemon does not see reads from the kernel's cache.
 const READER_HOLD_TIME: Duration = Duration::from_millis(250);
-/// A reader counts as busy if its last request is younger than this. It may only have waited for the lease
-/// since.
+/// A reader counts as busy if its last request is younger than this. The time is long, because the reader may
+/// have spent it waiting for this very lease.
 const READER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Handles the leader's messages for a [`LeasedBackend`].
@@ -81,9 +83,10 @@ impl LeaseHolder for WriteBehindHolder {
         self.shared().changed.notify_waiters();
     }
 
-    /// While this node was silent, the leader has granted leases without recalling them here. The session
-    /// ends if the node reports a lease that another node has used for a change. So it keeps only those that
-    /// it cannot do without, and drops the kernel's pages, which may be stale.
+    /// While this node was silent, the leader has *bypassed* it: it has granted leases without recalling them
+    /// here. The node will now report its leases again, and its session ends if another node has got one of
+    /// them as an exclusive lease. So it keeps only those that it cannot do without, and drops the kernel's
+    /// pages, which may be stale.
     fn bypassed(&self) {
         let Some(kernel_cache) = self.shared().kernel_cache() else {
             return;
@@ -115,8 +118,9 @@ impl LeaseHolder for WriteBehindHolder {
         for (key, keep) in leases {
             let mut state = self.shared().state();
             if !state.leases.holds(key) {
-                // This node has released the lease already, but the leader ignored that: it looked older than
-                // the grant. So release it again.
+                // This node has released the lease already. The leader may have ignored that, because the
+                // release crossed a grant on the network and looked older than it. So release the lease
+                // again.
                 state.send_to_leader(ToLeader::Release {
                     leases: vec![(key, None)],
                 });
@@ -177,9 +181,9 @@ async fn give_up(shared: Arc<WriteBehindShared>, key: LeaseKey) {
                 .is_err()
             {
                 // The drop waits for a locked page. The call that has locked it may wait for a lease of the
-                // very node that waits for this recall, and then only the release ends the deadlock. So the
-                // recall stops waiting if this node has an unanswered request. Calls on this node still wait
-                // for the drop.
+                // very node that waits for this recall, and then only the release ends the deadlock. So this
+                // try ends if this node has an unanswered request. The drop goes on, and calls on this node
+                // still wait for it. After the last try, the lease is released without it.
                 let leases = &shared.state().leases;
                 if leases.requested().next().is_some() || !leases.is_recalled(key) {
                     break;
@@ -194,6 +198,7 @@ async fn give_up(shared: Arc<WriteBehindShared>, key: LeaseKey) {
             RecallStep::PagesCached => {}
             RecallStep::InUse => changed.await,
             RecallStep::Cached => shared.forget_kernel_answers(key, Moment::NEVER).await,
+            // If the only uncommitted changes are short locks, they may end by themselves and need no commit.
             RecallStep::Flush(_) if shared.begin_drain(key) => shared.await_young_locks(key).await,
             RecallStep::Flush(files) => {
                 if let Some((kernel_cache, ino)) = shared.kernel_cache().zip(key.ino()) {
@@ -262,8 +267,9 @@ impl WriteBehindShared {
     /// Begins to *drain* the file's locks: lock owners without a lock wait, and young locks get time to end.
     /// Returns false if there are no young locks, or if they have had their time.
     ///
-    /// A lock that ends before the hand-over needs no commit. A committed one would last for several commits,
-    /// and would overlap with the locks of the next readers.
+    /// A lock that ends before the hand-over needs no commit. If it were committed, it would stay in force
+    /// until its unlock had committed, too. The next readers would take their locks meanwhile, so that a
+    /// writer might never find the file free.
     fn begin_drain(&self, key: LeaseKey) -> bool {
         self.has_young_lock(key) && self.state().leases.drain(key)
     }
@@ -368,7 +374,8 @@ impl WriteBehindShared {
             state.send_to_leader(release);
         }
 
-        // The node remembers that another node uses the inode, and lets the kernel cache less of it.
+        // Remember that another node has taken the lease. If it comes back, the kernel may cache less under
+        // it, so that the next recall is quicker.
         if !state.leases.holds(key)
             && let Some(ino) = key.ino()
             && let Ok(Some(inode)) = state.reader_ref().inode(ino)

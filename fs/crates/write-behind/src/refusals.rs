@@ -2,14 +2,14 @@
 //!
 //! The node answers a change from memory by running `apply`, the function of the replicated state machine.
 //! The cluster runs `apply` again at the commit, and should come to the same result, because the node's
-//! leases protect all that `apply` reads. A refusal then is a loss, of which applications must learn at their
-//! next fsync.
+//! *leases* keep other nodes from changing what `apply` reads. A refusal then is a loss, of which
+//! applications must learn at their next fsync.
 //!
 //! There is one exception. The cluster deletes files that have no name, or whose volume is removed, without
 //! their leases. A change of such a file would have been deleted with it, so its refusal is no loss.
 //!
-//! The flusher asks here for each refused item of a batch. So does a daemon that repeats the uncommitted
-//! changes of an earlier one.
+//! The task that commits the node's changes asks here for each refused one. So does a daemon that repeats the
+//! uncommitted changes of an earlier one.
 
 use bramble_backend::{BackendError, Losses};
 use raftstore::kv::KvError;
@@ -29,6 +29,7 @@ pub(super) fn loss_of(reader: &Reader, op: &Op, error: &MetaError) -> Option<(Ve
 
     // An inode that cannot be read counts as existing, so that no loss goes unreported.
     let is_deleted = |ino: &Ino| matches!(is_deleted(reader, *ino), Ok(true));
+    // `Refused` is the kind of error that a missing file causes. Any other kind counts as a loss.
     let is_harmless = matches!(error, MetaError::Refused(_)) && inodes.iter().all(is_deleted);
     (!is_harmless).then_some((inodes, changes_names))
 }

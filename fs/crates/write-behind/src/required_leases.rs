@@ -1,19 +1,23 @@
 //! Which leases a change needs, and whether it can wait in the queue.
 //!
 //! A node acknowledges a queued change before the cluster has seen it. That is safe only if `apply`, the
-//! function of the replicated state machine, later comes to the same result. So the node needs an exclusive
-//! lease of each inode that the change modifies, and a shared lease of all else that `apply` checks. Besides
-//! those of inodes, there are two kinds of leases:
-//! - A *project* is a volume or a directory tree with a quota. All other files together count as one more. A
-//!   queued change holds its project's shared lease. Removing or restoring a project takes the exclusive one,
-//!   and so makes all nodes commit their changes there first.
+//! function of the replicated state machine, later comes to the same result. So the node needs *leases*, the
+//! leader's promises that no other node changes something meanwhile. It needs an exclusive lease of each
+//! inode that the change modifies, and a shared lease of all else that `apply` checks. Only shared file locks
+//! are queued under a shared lease, because they cannot conflict with each other. Besides those of inodes,
+//! there are two kinds of leases:
+//! - A *project* is a volume or a directory tree with a quota. All other files, the *plain* ones, together
+//!   count as one more. A queued change, unless it is a lock or an unlock, holds its project's shared lease.
+//!   Removing or restoring a project takes the exclusive one, and so makes all nodes commit their changes
+//!   there first.
 //! - Each directory has a *rename lease*, which keeps it under its parent. A move takes that of the moved
 //!   directory as an exclusive one, and those above its target as shared ones. So the moves of two nodes
 //!   never make a loop together.
 //!
 //! A change that the node cannot decide ahead of the log is *direct*: see [`Route`]. These are the operations
-//! on volumes, sharing bytes between files, `fallocate`, locks that concern a waiter on another node, and the
-//! rare cases that [`of`] names.
+//! on volumes that change directories, sharing bytes between files, `fallocate`, locks that concern a waiter
+//! on another node, and the rare cases that [`of`] names. The remaining ops, such as a change of a volume's
+//! label, need no lease.
 //!
 //! `state.rs` calls [`of`] in each attempt of a change. The leases depend on the state, such as the inode
 //! that a name leads to, so only the result of an attempt that holds them all is final.
@@ -133,7 +137,8 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
             Route::Queue
         }
         // Even a shared lock takes the exclusive lease here. If the daemon restarts before it has the answer,
-        // the next one keeps only exclusive leases for such an undecided proposal.
+        // the next one cannot tell which inodes the proposal concerns. It keeps all exclusive leases for that
+        // case, but no shared ones.
         Op::Lock { ino, .. } | Op::Unlock { ino, .. } if is_urgent => {
             leases.add_exclusive(*ino);
             Route::Direct
@@ -152,8 +157,9 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
         }
         Op::CopyRange { source, target, .. } => {
             leases.add_exclusive(*target);
-            // The source's bytes must be committed before files can share them. An exclusive lease would end
-            // the session of a silent node that writes the source.
+            // The source's bytes must be committed before files can share them. The shared lease ensures
+            // that. An exclusive one would count as a change of the source, and so would end the session of a
+            // silent node that writes it.
             leases.add_shared(*source);
             Route::Direct
         }
@@ -264,8 +270,8 @@ impl LeaseList {
                 self.add_replaced(reader, *parent, entry)?;
             }
             VolumeOp::EndAdoption { .. } => self.add_plain_files(reader)?,
-            // The project's files become plain files. A change of a plain directory can bring one of them
-            // into a node's overlay, so all nodes must commit those changes, too.
+            // The project's files become plain files. A change of a plain directory can put one of them among
+            // the rows that a node keeps in memory, so all nodes must commit those changes, too.
             VolumeOp::Dissolve { project } => {
                 self.add_project(*project);
                 self.add_plain_files(reader)?;
@@ -290,8 +296,9 @@ impl LeaseList {
     /// move one of them before this node's commit, so `apply` can check for a loop ahead of the log. Returns
     /// false if `target` is too deep for that.
     ///
-    /// The leases of these inodes would also do. But a new file in any of the directories would then conflict
-    /// with them, and end the session of a silent node.
+    /// The ordinary leases of these directories would also prevent a loop. But they would conflict with each
+    /// new file in any of the directories. That would cause needless recalls, and could end the session of a
+    /// silent node.
     fn add_move(&mut self, reader: &Reader, moved: Ino, target: Ino) -> Result<bool, KvError> {
         self.add(LeaseKey::of_rename(moved), LeaseMode::Exclusive);
 

@@ -1,25 +1,29 @@
 //! Chooses what the flusher commits next, and how.
 //!
-//! A database that syncs its log must wait neither for a file that is being copied, nor for its own pages. So
-//! the written bytes of a file take one of two ways:
-//! - **Small amounts** travel in the log (*inline*), in a *batch* together with the queue of other changes.
-//!   One batch follows the other, and each costs one sync. If a *flush* waits, such as an fsync or a recall,
-//!   the limit is `inline_bytes_max`: 64 to 512 KiB, depending on the device and on how well the bytes
-//!   compress. If nobody waits, it is 64 KiB.
-//! - **Larger amounts** are first stored as chunks by a *store operation*, which takes the device much
-//!   longer. Batches continue meanwhile, and the next one after its end commits what is stored.
+//! The flusher is the task that commits the changes which this node has acknowledged from memory. A database
+//! that syncs its own log must wait neither for a file that is being copied, nor for its own pages. So the
+//! written bytes of a file take one of two ways:
+//! - **Small amounts** travel in Raft's log (*inline*), in a *batch* together with the queue of other
+//!   changes. One batch follows the other, and each costs one sync. If a *flush* waits (an fsync, another
+//!   call, or a node that needs a lease), the limit is `inline_bytes_max`: 64 to 512 KiB, depending on the
+//!   device. Bytes that compress well count less. If nobody waits, it is 64 KiB.
+//! - **Larger amounts** are first stored as chunks, outside of the log, by a *store operation*, which takes
+//!   the device much longer. Batches continue meanwhile, and the next one after its end commits what is
+//!   stored.
 //!
 //! The flusher calls [`WriteBehindState::plan`] until it returns [`FlushPlan::Idle`]. A plan serves the
 //! waiting flushes first. Then it adds the files that are *due*: nobody waits for them, but they are old, or
 //! much is pending.
 //!
-//! A batch that commits more than the files of an fsync also takes the smallest open files along, up to
-//! 64 KiB, so that they keep their position in the order of changes. There are two exceptions. Nobody finds a
-//! file without a name after a failover. And an application that syncs and overwrites a file decides itself
-//! when its bytes are safe: the pages of a database would otherwise travel with each of its commits.
+//! A batch that commits more than the files of an fsync also takes the smallest open files along, up to 64
+//! KiB, so that later changes do not survive this node's death without them. Two kinds of files are left out.
+//! Nobody finds a file without a name after that death. And an application that syncs and overwrites a file
+//! decides itself when its bytes are safe: the pages of a database would otherwise travel with each of its
+//! commits.
 //!
 //! # Invariants
-//! - While a flush waits, a batch or a store operation runs.
+//! - A plan is idle while a flush waits only if a batch or a store operation runs, whose end causes a new
+//!   plan.
 //! - No store operation begins while the result of an earlier one waits for a batch.
 
 use std::collections::BTreeSet;
@@ -65,7 +69,7 @@ struct FlushSelection {
     synced: BTreeSet<Ino>,
     /// Files whose bytes must be stored first. Those for which somebody waits come first.
     large: Vec<Ino>,
-    /// Whether a batch is needed now, even if nothing stored waits for one.
+    /// Whether a flush or a due change needs a batch now.
     needs_batch: bool,
 }
 
@@ -109,6 +113,8 @@ impl WriteBehindState {
             }
         }
 
+        // An *early commit* serves files that applications have just closed or renamed (`closed_files.rs`).
+        // Its check comes last, because it uses up a budget.
         if !running.committing && (selection.needs_batch || has_stored || self.begin_early_commit(now)) {
             for ino in selection.small {
                 self.pending.change().queue_bytes_of(ino)?;
@@ -215,8 +221,8 @@ impl WriteBehindState {
         }
 
         if overflow_bytes >= self.options.chunk_bytes_max {
-            // Together, these small files fill a chunk. If they were fewer, they would wait for the next
-            // batch.
+            // Together, these small files fill a chunk, so they are stored. With fewer bytes, they stay
+            // unselected, and travel in the log with a later batch.
             selection.large.extend(overflow);
         }
         (selection, small_bytes)
@@ -234,6 +240,7 @@ impl WriteBehindState {
         }
 
         let shrinking_bytes: usize = files.map(|(ino, _)| self.pending.shrinking_bytes_of(ino)).sum();
+        // Bytes that compress count with a quarter of their size, which is what `weighted` returns at least.
         let StoredSize(shrunk_bytes) = StoredSize(0).weighted(DecodedSize(shrinking_bytes as u64));
         let stored_bytes = shrunk_bytes as usize + (bytes - shrinking_bytes);
         // The network carries the bytes uncompressed. This floor keeps all flushes of a batch together below

@@ -1,10 +1,12 @@
 //! The leases and pending changes of one node, and the decision whether a call may use them now.
 //!
-//! A node may answer a call from memory only while no other node can change what the answer rests on.
-//! Recalls, commits and the end of the session can come at any moment. So one lock protects the whole
-//! [`WriteBehindState`], and each function here checks and acts in one step, without waiting for the cluster.
-//! If a call cannot go on, the function returns an [`Attempt`] that says what is missing. `backend.rs` gets
-//! that outside of the lock, and tries again.
+//! A node may answer a call from memory only while no other node can change what the answer rests on. A
+//! *lease*, the leader's permission to use an inode, guarantees that. Changes under it are *pending*: they
+//! wait in memory until a task, the *flusher*, commits them. But at any moment the leader can *recall* a
+//! lease, a commit can end, or the node can lose its *session*, to which all its leases belong. So one lock
+//! protects the whole [`WriteBehindState`], and each function here checks and acts in one step, without
+//! waiting for the cluster. If a call cannot go on, the function returns an [`Attempt`] that says what is
+//! missing. `backend.rs` gets that outside of the lock, and tries again.
 //!
 //! [`WriteBehindState::attempt`] decides a change, and [`WriteBehindState::check_read`] a read. The other
 //! functions follow the session, tell how long the kernel may cache an answer, and apply the limits of
@@ -13,14 +15,17 @@
 //! # Invariants
 //! - A call uses a lease only before `valid_until`, and only after this node has applied the log up to the
 //!   index of the grant. So it sees all changes of earlier holders. The kernel's write-back of mapped pages
-//!   is exempt from the first condition.
+//!   may also come after `valid_until`. That is safe, because the cluster takes no commit of a session whose
+//!   leases it has given away.
 //! - Each lease knows the number of the last change under it, and is not released before that has committed.
 //! - While a *direct* change, which the cluster decides, is under way, its inodes are *gated*: this node
 //!   makes no other change to them.
-//! - If the session ends, all leases and pending changes end with it, and the loss is recorded.
+//! - If the session ends, all leases and pending changes end with it. Unless these were only locks, the loss
+//!   is recorded for fsync, and the mount is *fenced*: it refuses all further calls.
 //!
 //! A *pinned* lease is one that a call is using, so that a recall must wait. The *mount log* is memory that
-//! outlives the daemon, from which the next daemon repeats the uncommitted changes.
+//! outlives the daemon, from which the next daemon repeats the uncommitted changes. A *project* is a volume
+//! or a directory tree with a quota, and has a lease of its own (`required_leases.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -141,7 +146,7 @@ pub(super) struct WriteBehindState {
     pub(super) lock_waits: LockWaits,
     pub(super) pauses: ChangePauses,
     pub(super) early: EarlyCommits,
-    /// Until then, the closed files of a batch travel in the log, and not as a chunk. See
+    /// Until this moment, the bytes of closed files travel in the log, and not as a chunk. See
     /// [`WriteBehindState::allows_bulk`].
     pub(super) bulk_paused_until: Moment,
     /// The unanswered recalls, by the time of their arrival.
@@ -158,9 +163,10 @@ pub(super) struct WriteBehindState {
     failed: Option<BackendError>,
     pub(super) flush_requests: FlushRequests,
     pub(super) sync_series: SyncSeries,
-    /// Files that the flusher must commit although nobody waits for them.
+    /// Files that the flusher must commit although nobody waits for them, because they are old or much is
+    /// pending.
     pub(super) due: BTreeSet<Ino>,
-    /// Queued changes up to this number must be committed, too.
+    /// The same for the queue of changes of names, attributes and locks: it must commit up to this number.
     pub(super) queue_due: u64,
     /// A writer waits for memory. Only a flush frees it, even if there is less than a full batch.
     pub(super) is_writer_waiting: bool,
@@ -285,7 +291,8 @@ impl WriteBehindState {
         if self.session.is_none() || self.failed.is_some() || !self.may_kernel_cache {
             return None;
         }
-        // If the caller of a direct change is killed, the kernel does not learn when the change takes effect.
+        // Nothing of a gated inode may be cached. If the caller of the direct change is killed, the kernel
+        // does not learn when the change takes effect, and would keep the old answer.
         if answer
             .read_set()
             .inodes()
@@ -317,7 +324,8 @@ impl WriteBehindState {
     }
 
     /// After a rename, the kernel uses what it has cached of the old name for the new one. So a recall must
-    /// make it forget the new name, too. Must be called while the leases of both directories cannot end.
+    /// make it forget the new name, too. The caller must have pinned the leases of both directories, or hold
+    /// the lock of the state since the change.
     pub(super) fn note_renamed(&mut self, op: &Op, now: Moment) {
         if let Op::Rename {
             parent,
@@ -368,14 +376,15 @@ impl WriteBehindState {
                 "the session of this node has ended: changes that were not fsynced are lost"
             );
             self.losses.add(lost, has_names, cause.clone());
-            // The mount must end (a fence), so that no application builds on the lost changes. With any other
-            // cause, this daemon ends anyway.
+            // Fence the mount, so that no application builds on the lost changes. With any other cause than
+            // an expired session, this daemon is ending anyway.
             if matches!(cause, BackendError::Meta(MetaError::SessionExpired(_))) {
                 self.log.fence(FenceCause::LostChange, ino);
             }
         }
 
-        // This must follow the fence, because this record makes the mount log forget the changes.
+        // This record makes the mount log forget the changes, so it must follow the fence. Otherwise a crash
+        // in between would let the next daemon continue the mount as if nothing were lost.
         if let Some(gone) = gone {
             self.log.session_over(gone);
         }
@@ -407,13 +416,15 @@ impl WriteBehindState {
         if !self.is_for_successor(&error) {
             return self.fail(error);
         }
-        // Until the next daemon has committed the changes, no other node may have the leases.
+        // Until the next daemon has committed the changes, no other node may have the leases. Without the
+        // link, no release reaches the leader.
         self.link = None;
         self.flush_requests.fail(&error);
         self.failed.get_or_insert(error);
     }
 
-    /// Makes all later calls fail with `error`. Keeps the link, so that this node can still answer recalls.
+    /// Makes all later calls fail with `error`. Drops all leases and pending changes, but keeps the link, so
+    /// that this node can still answer recalls.
     pub(super) fn fail(&mut self, error: BackendError) {
         let link = self.link.take();
         self.lose_session(&error);
@@ -439,7 +450,8 @@ impl WriteBehindState {
         self.reserved_inodes.is_empty()
     }
 
-    /// Whether [`WriteBehindState::check_read`] would allow the read. Requests nothing.
+    /// Whether calls still succeed, and [`WriteBehindState::check_read`] would allow the read. Requests
+    /// nothing.
     pub(super) fn is_fresh(&mut self, read_set: ReadSet<'_>, now: Moment, applied: u64) -> bool {
         let is_fresh = self.failure().is_ok()
             && self.is_valid(now)
@@ -528,8 +540,9 @@ impl WriteBehindState {
         // The node must hold all leases, and must have applied the changes of their earlier holders.
         let all = required.leases.iter().copied().chain(required.project);
         let mut keys: Vec<LeaseKey> = required.leases.iter().map(|lease| lease.key).collect();
-        // Only these leases tell which files the application will need next. Nodes that share files take
-        // turns with locks and writes, so those ops cause no requests ahead.
+        // `visited` are the leases from which the node guesses the application's next files, to request their
+        // leases ahead (`file_runs.rs`). Locks and writes do not count: nodes that share files take turns
+        // with these ops, and a guess would take leases that the others need.
         let visited = match requested.op {
             Op::Lock { .. } | Op::Unlock { .. } | Op::Write { .. } => &[],
             _ => &required.leases[..],
@@ -600,6 +613,7 @@ impl WriteBehindState {
                 .requests_ahead(lease, &self.reader, &self.leases, entries_max);
             // An error is ignored: it concerns a directory that the call itself does not need.
             for leases in requests.unwrap_or_default() {
+                // Without a receiver, the granted leases are held, but not pinned.
                 let (message, _) = self.leases.request(leases);
                 self.send_to_leader(message);
             }
@@ -651,7 +665,9 @@ impl WriteBehindState {
         Ok((!self.reader.file_locks(*ino)?.has_owner(lock.owner)).then_some(delay))
     }
 
-    /// Whether the kernel may write back pages of a mapping under a recalled shared lease.
+    /// Whether the kernel may write back pages of a mapping without the exclusive lease. It may while this
+    /// node holds a recalled shared lease: that recall waits for the write-back, so a wait for the exclusive
+    /// lease could deadlock.
     ///
     /// This is safe: no other node can get the exclusive lease before this node releases its own, and this
     /// node releases it only after the kernel has written the pages back. So the change is proposed at once.
@@ -676,7 +692,8 @@ impl WriteBehindState {
     }
 
     /// The files whose bytes must be committed before a direct change under these leases: its own files, and
-    /// for most ops also the small open files, which keep their position in the order of changes.
+    /// for most ops also the small open files, so that the change does not commit ahead of their earlier
+    /// writes.
     pub(super) fn files_before_direct(&self, op: &Op, keys: &[LeaseKey]) -> Files {
         let mut files: BTreeSet<Ino> = keys.iter().filter_map(|key| key.ino()).collect();
         match op {
@@ -708,7 +725,8 @@ impl WriteBehindState {
             return true;
         }
 
-        // One store operation takes all waiting bytes of a file. So their number is limited.
+        // A store operation, which writes bytes as chunks, takes all waiting bytes of a file at once. So one
+        // file may not gather more than such an operation may take.
         let file_fits = match requested.op {
             Op::Write { ino, .. } => fits(
                 self.pending.active_bytes_of(*ino),
@@ -803,7 +821,7 @@ impl WriteBehindState {
 
     /// Continues the session of an earlier daemon: takes its leases over, and makes its uncommitted changes
     /// again. This node must have applied everything that the session has committed, up to the log index
-    /// `applied`.
+    /// `applied`. Returns the number of the changes in the mount log that were uncommitted.
     pub(super) fn continue_session(
         &mut self,
         session: SessionId,
@@ -816,7 +834,8 @@ impl WriteBehindState {
 
         let leases = earlier.leases.take();
         let leases = leases.iter().map(Lease::logged);
-        // The kernel caches no answer beyond the validity of its leases.
+        // The kernel may still use answers of the earlier daemon, but none beyond the validity of that
+        // daemon's leases. Recalls must wait until then.
         let cached_until = earlier.leases.valid_until(now + self.options.cache_ttl_max) + CACHE_DELAY_MAX;
         self.leases.take_over(leases, applied, now, cached_until);
 
@@ -837,9 +856,9 @@ impl WriteBehindState {
                 answer => answer.err(),
             };
             if let Some(error) = refusal {
-                // A repeated change can be refused if the leader has suspended the session meanwhile, and
-                // another node has got the lease. Without the change, that lease would look unused, and the
-                // session could resume. So the mount must end.
+                // A repeated change can be refused if the leader has suspended the session while no daemon
+                // answered, and another node has got the lease. Without the change, that lease would look
+                // unused, and the session could resume. So the mount must end.
                 if let Some((inodes, _)) = refusals::loss_of(&self.reader, &change.op, &error)
                     && let Some(ino) = inodes.first()
                     && (self.reader.suspension(session)?.is_some() || self.reader.session(session)?.is_none())
@@ -904,8 +923,8 @@ impl WriteBehindState {
 
     /// Whether the caller, which has just made a change, must wake the flusher.
     pub(super) fn must_wake_flusher(&self) -> bool {
-        // Each plan of the flusher visits all dirty files, so a needless one is costly. A busy flusher makes
-        // the next plan anyway when its running task ends.
+        // Each time the flusher plans its next step, it visits all files with uncommitted bytes, so a
+        // needless wake-up is costly. A busy flusher plans again anyway when its running task ends.
         let is_working_on_it = !self.due.is_empty() || self.pending.has_queued(self.queue_due);
         self.is_filling_up() && !is_working_on_it
     }

@@ -1,14 +1,14 @@
 //! Lets an application that syncs its files one after the other pay for few commits.
 //!
 //! A database does that at a checkpoint, and each fsync would wait for a commit of its own. A *series* is a
-//! row of fsyncs that each need a commit, without any change on this node between them. From its third call
-//! on, the commit also takes the other dirty files that applications have synced before. Their own fsyncs
-//! then find nothing to commit.
+//! sequence of fsyncs that each need a commit, without any change on this node between them. From its third
+//! call on, the commit also takes other files with uncommitted bytes that applications have synced before.
+//! Their own fsyncs then find nothing to commit.
 //!
 //! Committing bytes early is always correct, but can wear the devices: their application might have
 //! overwritten them before its next fsync. So the rule is narrow. The writer of a log never makes a series,
-//! because it writes before each call. And a call that arrives while another flush waits ends the series,
-//! because it is concurrent.
+//! because it writes before each call. And an fsync that arrives while another call waits for a commit (a
+//! *flush*) ends the series: it comes from a concurrent thread, not from one that goes through its files.
 
 use std::collections::BTreeSet;
 

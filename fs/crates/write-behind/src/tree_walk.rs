@@ -1,4 +1,5 @@
-//! Finds the entries that follow a file in its tree, so that `file_runs.rs` can request their leases ahead.
+//! Finds the entries that follow a file in its tree, so that `file_runs.rs` can request their *leases*, the
+//! leader's permissions to use them, before an application gets there.
 //!
 //! A call names only an inode, and a file's inode does not know its directory or its name. So
 //! [`RecentEntries`] remembers where applications have recently found inodes: the directory, and the
@@ -51,7 +52,8 @@ impl RecentEntries {
     }
 
     /// A walk that begins after `file`, and can ascend as far as the positions of its directories are known.
-    /// `None` for a directory, and for a file whose position is unknown.
+    /// `None` for a directory, and for a file whose position is unknown. All kinds other than directories
+    /// count as files.
     pub(super) fn walk_after(&self, file: Ino) -> Option<TreeWalk> {
         let find = |ino, kind| self.0.get(slot(ino, kind)).filter(|position| position.ino == ino);
         let first = find(file, FileKind::Regular)?;

@@ -58,7 +58,8 @@ impl DirtyFile {
         Ok(())
     }
 
-    /// A close covers all earlier bytes of its file, so the closed parts come first.
+    /// A part is *closed* if a close, a rename or a link of the file has followed its writes. Such a call
+    /// covers all earlier bytes, so the closed parts come first.
     fn check_ages(&self, ino: Ino) -> Result<(), BrokenInvariant> {
         let newest = self.is_active().then_some(self.first.number);
         let numbers = self.parts.iter().map(|part| part.first.number).chain(newest);
@@ -70,7 +71,8 @@ impl DirtyFile {
         )
     }
 
-    /// A clean file must have been dropped, and the total of the parts must not have drifted from their sum.
+    /// A file without uncommitted changes must have been dropped, and the total of the parts must not have
+    /// drifted from their sum.
     fn check_bytes(&self, ino: Ino) -> Result<(), BrokenInvariant> {
         require(!self.is_clean() && self.active.is_consistent(), BYTES, ino)?;
 

@@ -1,12 +1,12 @@
 //! Gives the bytes of files their position in the queue, and forms batches of the queue.
 //!
-//! All pending changes commit through one queue, in its order. A *batch* is the front of the queue, and
-//! usually becomes one log entry. An entry that is not ready would hold up all entries behind it. So the
-//! bytes of a file enter the queue only when a batch can commit them at once. They then form a *part* of the
-//! file, which also carries its size, times and mode. There are two ways:
+//! A node acknowledges changes from memory, and commits them later through one queue, in its order. A *batch*
+//! is the front of the queue, and usually becomes one log entry. An entry that is not ready would hold up all
+//! entries behind it. So the bytes of a file enter the queue only when a batch can commit them at once. They
+//! then form a *part* of the file, which also carries its size, times and mode. There are two ways:
 //! - [`Pending::queue_bytes_of`]: the log entry will carry the bytes, so they enter at once.
-//! - [`Pending::store_files`]: a *store operation* first writes them as chunks. They enter at
-//!   [`Pending::end_store`], and batches continue without them until then.
+//! - [`Pending::store_files`]: a *store operation* first writes them as chunks, to which the log entry will
+//!   only refer. They enter at [`Pending::end_store`], and batches continue without them until then.
 //!
 //! # Invariants
 //! - No entry of the queue waits for anything but earlier entries.
@@ -63,7 +63,8 @@ impl Pending {
         self.has_queued(self.stored_upto)
     }
 
-    /// Puts all bytes of the file into the queue. The log carries those that are not in chunks yet.
+    /// Puts all bytes of the file into the queue. The log carries those that are not in chunks yet. That
+    /// includes bytes which a store operation is still writing.
     pub(crate) fn queue_bytes_of(&mut self, ino: Ino) -> Result<(), KvError> {
         // If the file has the last entry of the queue, apart from locks, its new bytes can join that entry
         // without passing another change. So a file that an application saves in a loop commits once.
@@ -76,7 +77,7 @@ impl Pending {
     }
 
     /// As [`Pending::queue_bytes_of`], for a file that an application has closed, renamed or linked. The
-    /// bytes then count against the limit for closed files.
+    /// bytes then count against the limit for closed files, beyond which a close waits (`closed_files.rs`).
     pub(crate) fn queue_closed(&mut self, ino: Ino) -> Result<(), KvError> {
         self.queue_bytes_of(ino)?;
         self.edit(ino, DirtyFile::mark_closed);
@@ -149,7 +150,8 @@ impl Pending {
             return None;
         }
 
-        // For each file, note how far the batch commits its writes.
+        // For each file, note how far the batch commits its writes: up to its oldest change that stays
+        // behind, or else all changes so far. The bound is exclusive.
         let upto = self.newest_before(self.batched);
         let mut files = BTreeMap::new();
         entries.retain(|entry| {
@@ -172,7 +174,8 @@ impl Pending {
     }
 
     /// The open files whose newest bytes can travel with other changes: the smallest ones, up to `bytes_max`
-    /// together. Databases and files without a name are left out (`may_lag`).
+    /// together. So later changes do not commit ahead of these bytes. Files that are being stored are left
+    /// out. So are databases and files without a name (`may_lag`), whose bytes need not keep that order.
     pub(crate) fn small_files(&self, bytes_max: usize) -> BTreeSet<Ino> {
         let files = self.dirty.iter();
         let files = files.filter(|(_, file)| file.is_active() && !file.is_storing() && !file.may_lag);

@@ -74,7 +74,8 @@ impl Pending {
         require(entries.is_empty(), ENTRIES, &entries)
     }
 
-    /// The totals decide when writers wait, and whether a quota (the limit of a *project*) allows a change.
+    /// The totals decide when writers wait, and whether a quota allows a change. A *project* is the directory
+    /// tree that a quota limits.
     fn check_totals(&self) -> Result<(), BrokenInvariant> {
         let mut projects = BTreeMap::<ProjectId, PendingUsage>::new();
         let mut sizes = Sizes::default();
@@ -108,7 +109,8 @@ impl Pending {
         require(counted.eq(&projects), TOTALS, (&self.projects, &projects))
     }
 
-    /// The overlay must neither drop a row too early, nor keep a committed change.
+    /// The overlay must neither drop a row too early, nor keep a committed change. A file's *record* is the
+    /// row of its inode.
     fn check_overlay(&self) -> Result<(), BrokenInvariant> {
         // Without the record, the file would show its committed size beside its new bytes.
         let unshown = self.dirty.keys().find(|ino| !self.overlay.has_record(**ino));

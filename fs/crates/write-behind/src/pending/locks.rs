@@ -1,4 +1,4 @@
-//! Keeps short locks out of the log.
+//! Keeps short-lived file locks out of Raft's log.
 //!
 //! A database takes and releases the same file locks for each query. The node decides locks in memory, and
 //! queues each lock and unlock like any other change. Committing them all would wear the devices for nothing.
@@ -7,7 +7,7 @@
 //! together, and leave the queue. `Pending::apply` checks this after each change.
 //!
 //! The queue must still commit without a conflict. So two kinds of changes stay:
-//! - those that are in a batch already;
+//! - those that are in a batch, and so are being committed already;
 //! - a release that another lock owner has used to take a conflicting lock.
 
 use raftstore::clock::Moment;
@@ -16,7 +16,8 @@ use raftstore::meta::{Ino, Lock, Op};
 
 use super::{Pending, QueuedChange};
 
-/// A search for changes of locks reads this many of the newest queued changes.
+/// A search for changes of locks reads this many of the newest entries of the queue. Older changes are not
+/// cancelled, and simply commit.
 const SEARCHED_CHANGES_MAX: usize = 64;
 /// The most locks of one lock owner on one file that are remembered and compared. With more, its changes
 /// always commit.
@@ -83,6 +84,8 @@ impl Pending {
 
         if undone > 0 {
             // The positions fall, so no removal shifts a later one.
+            // The mount log must learn of the removal, or a daemon that follows after a crash would repeat
+            // these changes.
             let removed = positions[..undone]
                 .iter()
                 .filter_map(|position| self.queue.remove(*position));

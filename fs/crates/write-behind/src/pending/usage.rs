@@ -19,9 +19,9 @@ use super::as_u64;
 use crate::dirty::RANGE_OVERHEAD_BYTES;
 use crate::dirty_file::Sizes;
 
-// The quota charges for each extent. A written range adds up to two: its own, and one more if it splits an
-// older extent. `Pending::growth_bytes_max` does not count them, but uses the estimated memory of the ranges.
-// That is an upper bound only as long as this holds.
+// The quota charges for each *extent*, the row that says where a range of a file is stored. A written range
+// adds up to two: its own, and one more if it splits an older extent. `Pending::growth_bytes_max` does not
+// count them, but uses the estimated memory of the ranges. That is an upper bound only as long as this holds.
 const _: () = assert!(RANGE_OVERHEAD_BYTES >= 2 * EXTENT_CHARGE_BYTES);
 
 /// The pending changes of one project.
@@ -52,7 +52,7 @@ impl PendingUsage {
 }
 
 /// The project whose usage a change affects, and the most that the change adds. `reply` is the answer that
-/// this node has given from its overlay, and `reader` shows the state after the change.
+/// this node has given from memory, and `reader` shows the state after the change.
 ///
 /// `None` for a change outside of all projects, and for ops that are not counted here: writes and truncations
 /// count through [`PendingUsage::files`], and locks and other attributes take no space.
@@ -61,8 +61,8 @@ pub(super) fn effect_of(
     reply: &Reply,
     reader: &Reader,
 ) -> Result<Option<(ProjectId, Usage)>, KvError> {
-    // `charged` is the inode whose project pays. A rename stays within one project, so it adds only what the
-    // new name is longer.
+    // `charged` is the inode whose project pays. A name is charged by its length. A rename stays within one
+    // project, so it adds only the difference, if the new name is longer.
     let (charged, inodes, bytes) = match (op, reply) {
         (
             Op::Create {
