@@ -1,8 +1,9 @@
 //! How a backend controls the kernel's caches of names, attributes and pages.
 //!
 //! The kernel answers many calls from these caches, without asking the daemon. That is correct only while
-//! this node holds the leases of the cached inodes. So before the backend returns a lease to the leader, it
-//! must make the kernel forget what the lease has covered.
+//! this node holds the *leases* of the cached inodes: the leader's promises that no other node changes them.
+//! So before the backend returns a lease to the leader, it must make the kernel forget what the lease has
+//! covered.
 //!
 //! The backend lies below the layers that talk to the kernel, so it reaches them through two traits. The
 //! POSIX layer implements [`KernelCache`], and the FUSE layer implements [`KernelNotifier`] for it.
@@ -111,9 +112,10 @@ impl CachedAnswer {
 pub trait KernelCache: Send + Sync + 'static {
     /// Reports changes that were made on this node and are not committed yet.
     fn changed_here(&self, events: &[Event]);
-    /// Reports that this node must commit because another one wants the inode.
+    /// Reports that this node must commit because another one wants the inode. Only statistics use this.
     fn note_forced_commit(&self, ino: Ino);
-    /// Whether the kernel may have pages of this inode.
+    /// Whether the kernel may have pages of this inode. That includes pages whose drop has begun, and not
+    /// ended.
     fn may_have_pages(&self, ino: Ino) -> bool;
     /// Whether applications may read such pages without a call to this node: the inode is open, so it may be
     /// mapped.
@@ -129,9 +131,10 @@ pub trait KernelCache: Send + Sync + 'static {
     /// Makes the kernel forget these entries. Returns whether it has. May wait for applications that change the
     /// same directory.
     async fn forget(&self, entries: Vec<KernelEntry>) -> bool;
-    /// Makes the kernel drop the cached pages of all files. Must not wait.
+    /// Begins to make the kernel drop the cached pages of all files. Must not wait for that.
     fn drop_all_pages(&self);
-    /// Reports the end of this node's session, before any application learns of it.
+    /// Reports the end of this node's session with the cluster, and so of all its leases and locks, before
+    /// any application learns of it.
     fn session_over(&self, session: SessionId);
 }
 

@@ -6,8 +6,12 @@
 //! implement the trait:
 //!
 //! - The backend of `cluster` commits each change through Raft before it answers.
-//! - `LeasedBackend` of `write-behind` lies on top of that one. While it holds an inode's lease, it answers
-//!   from memory, and commits the changes later in batches.
+//! - `LeasedBackend` of `write-behind` lies on top of that one. While it holds an inode's *lease*, the
+//!   leader's permission to use the inode without asking, it answers from memory, and commits the changes
+//!   later in batches. The leader *recalls* a lease when another node needs it.
+//!
+//! A node's leases and file locks belong to its *session*, its connection to the cluster. If the node falls
+//! *silent*, the leader first *suspends* the session, so that it can commit nothing, and may later end it.
 //!
 //! Most default methods of the trait do nothing, which suits a backend without leases or uncommitted changes.
 //!
@@ -139,15 +143,16 @@ pub struct FileClose {
     pub written_bytes: u64,
     /// The size that the file had before this open, and before the open truncated it.
     pub earlier_size_bytes: u64,
-    /// Another descriptor of the same open has been closed after a write, and further ones may remain.
+    /// Another descriptor of the same open file has been closed after a write, and further ones may remain.
     pub is_repeated: bool,
 }
 
 /// Submits changes of the replicated state. This is the part of [`Backend`] for callers that only write.
 #[async_trait]
 pub trait Propose: Send + Sync + 'static {
-    /// Applies `op`. Afterwards [`Backend::reader`] shows the change on this node, and every other node sees
-    /// it after its next `refresh`. The change is on the devices of a majority only after [`Backend::sync`].
+    /// Applies `op`, a change of the replicated state. `payload` has the bytes of a write. Afterwards
+    /// [`Backend::reader`] shows the change on this node, and every other node sees it after its next
+    /// `refresh`. The change is on the devices of a majority only after [`Backend::sync`].
     ///
     /// Without a quorum, this waits. A proposal can still commit after the caller has dropped the future.
     ///
@@ -174,7 +179,8 @@ pub trait Backend: Propose {
         std::future::pending().await
     }
 
-    /// Whether only this node can change the file for as long as its session lasts. The session may have ended.
+    /// Whether this node holds the file's exclusive lease, so that no other node can change the file. This
+    /// does not check that the lease is still valid: the cluster may have ended the session meanwhile.
     fn has_exclusive_lease(&self, _ino: Ino) -> bool {
         false
     }
@@ -189,14 +195,16 @@ pub trait Backend: Propose {
     /// The session under which this node proposes changes. If it expires, a new one replaces it.
     fn session(&self) -> SessionId;
 
-    /// Called when a lock or an open file of the session `other` holds up an application. A silent node keeps its session only
-    /// while no other node wants it. Returns true if the session has ended during this call. Waits only for a silent node.
+    /// Called when a lock or an open file of the session `other` holds up an application. If that session's
+    /// node is silent, the session ends, and this call waits for that. Otherwise it returns without waiting.
+    /// Returns true if the session has ended during this call.
     async fn end_if_silent(&self, _other: SessionId) -> Result<bool, BackendError> {
         Ok(false)
     }
 
-    /// Returns when the leader has had `time` to free removed files. The leader frees none while a node is
-    /// overdue and not yet suspended, so the wait is longer then.
+    /// Returns when the leader has had `time` to free removed files. A node that has stopped answering may
+    /// have such a file open. The leader frees none until it has suspended that node, so the wait is longer
+    /// then.
     async fn allow_for_reaping(&self, time: Duration) {
         tokio::time::sleep(time).await;
     }
@@ -207,9 +215,9 @@ pub trait Backend: Propose {
     async fn count_space(&self) {}
 
     /// Call this before an application opens a file. If another node has the file open for writing, and has
-    /// just returned from silence, this waits for a while: the opener may be the successor of that writer,
-    /// and the two must not run together. An open that `writes` also counts as in
-    /// [`Backend::note_conflicting_use`].
+    /// just returned from silence, this waits for a while: the opener may be a second instance of that
+    /// application, started in its place, and the two must not run together. An open that `writes` also
+    /// counts as in [`Backend::note_conflicting_use`].
     async fn announce_open(&self, _ino: Ino, _writes: bool) {}
 
     /// Records that an application does more with the file than read it, although it may need no exclusive
@@ -262,12 +270,13 @@ pub trait Backend: Propose {
     /// Whether reads are so slow at present that read-ahead is worth its memory and processor time.
     fn wants_read_ahead(&self) -> bool;
 
-    /// Delays a write of `bytes` while writers would fill the devices faster than the cleaner frees their
-    /// garbage. Call it before the write is acknowledged, so that a later sync need not wait. `overwrites`
-    /// says that the write begins before the end of its file.
+    /// Delays a write of `bytes` while writers would fill the devices faster than the *cleaner*, a background
+    /// task, frees the space of overwritten and removed data. Call it before the write is acknowledged, so
+    /// that a later sync need not wait. `overwrites` says that the write begins before the end of its file.
     async fn limit_write_rate(&self, _bytes: u64, _overwrites: bool) {}
 
-    /// Space for file data in the cluster, for statfs. Garbage counts as available.
+    /// Space for file data in the cluster, for statfs. Space that the cleaner has yet to free counts as
+    /// available.
     async fn space(&self) -> Result<ClusterSpace, BackendError>;
 
     /// Whether the devices have refused a chunk of this node. An earlier [`Backend::space`] may offer too much then.
@@ -283,7 +292,7 @@ pub trait Backend: Propose {
 
     /// Makes each change of an application wait, until [`Backend::resume_changes`] with the same `id`, but at
     /// most for `time`. Locks and the kernel's write-back of mapped pages go on, because recalls wait for
-    /// them.
+    /// them. Operations on volumes go on, too.
     fn pause_changes(&self, _id: u64, _time: Duration) {}
 
     /// Ends the pause `id`. Returns false if it had ended before, so that changes may have happened.
@@ -291,9 +300,9 @@ pub trait Backend: Propose {
         true
     }
 
-    /// Bytes of a file that were written on this node and that the extents do not show yet. The caller must
-    /// read the inode before this call, and the extents after it. Bytes that commit in between are then seen
-    /// twice, and never missed.
+    /// Bytes of a file that were written on this node and that its *extents*, the committed map from its
+    /// ranges to chunks, do not show yet. The caller must read the inode before this call, and the extents
+    /// after it. Bytes that commit in between are then seen twice, and never missed.
     fn unflushed(&self, _ino: Ino, _start: u64, _end: u64) -> Unflushed {
         Unflushed::default()
     }
@@ -343,8 +352,8 @@ pub trait Backend: Propose {
         None
     }
 
-    /// Marks the present state for [`Backend::cache_permit`]. Must be called before the caller reads what the
-    /// kernel is to cache.
+    /// Notes how many leases and changes this node has had so far, for [`Backend::cache_permit`]. Must be
+    /// called before the caller reads what the kernel is to cache.
     fn stamp(&self) -> CacheStamp {
         CacheStamp::default()
     }

@@ -1,22 +1,34 @@
 //! Makes fsync report the changes that this node has acknowledged and then lost.
 //!
-//! A node acknowledges a change before it commits. If the commit then fails, for example on full devices, the
-//! call has long returned. Each application that has the file open must still learn of the loss, whichever of
-//! them calls fsync first.
+//! A node acknowledges a change before it commits. If the change then never commits, because the node loses
+//! its session with the cluster or the cluster refuses the change, the call has long returned. Each
+//! application that has the file open must still learn of the loss, whichever of them calls fsync first.
 //!
 //! The method is that of Linux's `errseq_t`. Losses are numbered, and the table keeps the newest loss of each
-//! inode. Each open file has a [`LossMark`]: the number up to which it need not report losses. An fsync fails
-//! if a loss that concerns it is newer than its mark, and then advances the mark. `write-behind` adds the
-//! losses. The POSIX layer keeps the marks, and asks at each open, fsync and close.
+//! *subject*. Each open file has a [`LossMark`]: the number up to which it need not report losses. An fsync
+//! fails if a loss that concerns it is newer than its mark, and then advances the mark. `write-behind` adds
+//! the losses. The POSIX layer keeps the marks, and asks at each open, fsync and close.
+//!
+//! The subjects are:
+//!
+//! - `Inode`: the changes of one inode. For a lost name, the caller passes its directory.
+//! - `Names`: a name or an attribute of any inode. An fsync of any file also commits all names and attributes
+//!   of the node, so this concerns every file that is open.
+//! - `Anything`: any change at all. It concerns an fsync of the mount's root, which covers all files
+//!   ([`SyncWhat::Everything`]).
+//! - `Others`: stands for each inode without an entry, once the table has been full.
 //!
 //! # Invariants
 //!
-//! - An open file reports each loss of its inode once. Lost names and attributes concern all open files,
-//!   because each fsync covers them. An fsync of the mount's root reports any loss.
+//! - After a loss that concerns an open file, its next fsync fails. It fails once, however many losses there
+//!   have been since the last one.
 //! - A loss of an inode that no fsync has reported is also reported through files that are opened later.
-//! - The table is bounded. When it is full, an fsync may fail without need, but none succeeds that should
-//!   fail.
-//! - Each change of the table goes to the mount log, so the next daemon goes on reporting.
+//! - The table is bounded. When it is full, the entries of inodes merge into `Others`. Then an fsync of an
+//!   unharmed file may fail, too. So that this can end, there is one exception to the rule above: a failed
+//!   fsync of the root counts as the report for all merged inodes, and files that are opened later do not
+//!   fail for them.
+//! - Each change of the table goes to the *mount log*, memory that outlives the daemon. So after a restart of
+//!   the daemon, the next one goes on reporting. A reboot ends the table, together with the applications.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -105,8 +117,8 @@ impl Losses {
     }
 
     /// The first mark of a newly opened file. It skips all earlier losses, unless the inode has a loss that
-    /// no fsync has reported yet: then it skips none. A lost name is a loss of its directory. For the mount's
-    /// root, `what` is `Everything`, and any unreported loss counts.
+    /// no fsync has reported yet: then it skips none. For the mount's root, `what` is `Everything`, and any
+    /// unreported loss counts.
     #[must_use]
     pub fn mark_for_open(&self, what: SyncWhat) -> LossMark {
         let table = self.lock();
@@ -128,8 +140,8 @@ impl Losses {
         LossMark(self.lock().newest)
     }
 
-    /// For close: why changes of this inode were lost after `since`. The loss still counts as unreported,
-    /// because applications ignore the result of close.
+    /// For close: the cause of the inode's newest loss, if it is newer than `since`. The loss still counts as
+    /// unreported, because applications ignore the result of close.
     #[must_use]
     pub fn of_inode(&self, ino: Ino, since: LossMark) -> Option<BackendError> {
         let table = self.lock();
@@ -176,7 +188,7 @@ impl LossTable {
         self.losses.insert(subject, loss);
     }
 
-    /// The newest loss of an inode. An inode without an entry may have been merged into `Others`.
+    /// The table's entry for an inode. An inode without an entry may have been merged into `Others`.
     fn of_inode(&self, ino: Ino) -> Option<&Loss> {
         let own = self.losses.get(&LossSubject::Inode(ino));
         own.or_else(|| self.losses.get(&LossSubject::Others))
@@ -210,7 +222,7 @@ impl LossTable {
     /// each inode without an entry. It merges only the reported losses if that frees at least half of the
     /// table, and all of them otherwise.
     fn free_up_capacity(&mut self) {
-        // The subjects of inodes sort behind all others.
+        // The subjects of inodes sort behind the three common ones, so this takes exactly the inodes.
         let inodes = self.losses.split_off(&LossSubject::Inode(0));
         let merges_all = inodes.values().filter(|loss| loss.is_reported).count() < inodes.len() / 2;
         let (merged, kept): (Vec<_>, Vec<_>) = inodes

@@ -1,10 +1,10 @@
 //! The cluster's free space, as the layers above a backend see it. They use it for `df`, and to refuse a
 //! write with ENOSPC before they acknowledge it.
 //!
-//! There are two measures of free space, because nodes can be away. *Available* space is on the devices that
-//! take chunks now. This can include a handoff node, which keeps chunks only until an absent replica is back.
-//! *Lasting* space is on the replicas themselves, where all data must fit in the end. A write must fit into
-//! both.
+//! There are two measures of free space, because nodes can be away. File data is stored in *chunks*, each on
+//! several nodes, its *replicas*. *Available* space is on the devices that take chunks now. This can include
+//! a *handoff node*, which keeps chunks only until an absent replica is back. *Lasting* space is on the
+//! replicas themselves, where all data must fit in the end. A write must fit into both.
 //!
 //! Two more amounts enter the sums. *Reserved* bytes are promised to files or volumes, and not written yet.
 //! *Expiring* snapshots are those that may be removed early, so `df` offers their space as free.
@@ -28,19 +28,21 @@ pub struct ClusterSpace {
     pub uncommitted_bytes: u64,
     /// Too few devices have reported, so the figures may be far too high.
     pub is_presumed: bool,
-    /// Chunks have arrived or lost bytes since the devices have reported. So the figures may be too low.
+    /// Chunks have been written or partly freed since the devices have last reported. So the figures are an
+    /// estimate, and may be too low.
     pub is_estimated: bool,
     /// Whether small files may still grow when no space is free, by using the reserve that devices keep.
     pub takes_small_files: bool,
     /// Whether overwrites of larger files may use that reserve, too.
     pub takes_overwrites: bool,
-    /// Whether the journals have space for changes that free nothing. If not, their last space is kept for
-    /// removals and truncations.
+    /// Whether the nodes' journals (their write-ahead logs) have space for changes that free nothing. If not,
+    /// their last space is kept for removals and truncations.
     pub takes_changes: bool,
     /// Whether the journals have space for exclusive locks. These are refused later than other changes,
     /// because applications take them in order to remove files.
     pub takes_locks: bool,
-    /// The rate to which each node slows its overwrites, until the cleaner has freed up space.
+    /// The rate to which each node slows its overwrites, until the *cleaner*, a background task, has freed
+    /// the space of overwritten data.
     pub overwrite_limit_bytes_per_s: Option<u64>,
 }
 
@@ -66,7 +68,7 @@ impl ClusterSpace {
     }
 
     /// What applications can write while all snapshots stay. Reservations outlast the absence of a node, so
-    /// they count only against the lasting space.
+    /// `reserved_bytes` count only against the lasting space.
     #[must_use]
     pub fn free_bytes(&self, reserved_bytes: u64) -> u64 {
         self.available_bytes

@@ -1,8 +1,9 @@
 //! Lets a read see the bytes that were written on this node and are not committed yet.
 //!
-//! A file's extents show only its committed bytes. `write-behind` keeps the newer ones in memory, in layers:
-//! the newest layer takes writes, and older ones wait for their commit. A layer has written pieces, and
-//! perhaps a *cut*: the offset at which the file was truncated before these pieces were written.
+//! A file's *extents*, the replicated map of where its ranges are stored, show only its committed bytes.
+//! `write-behind` keeps the newer ones in memory, in layers: the newest layer takes writes, and older ones
+//! wait for their commit. A layer has written pieces, and perhaps a *cut*: the offset at which the file was
+//! truncated before these pieces were written.
 //!
 //! [`Unflushed`] is a view of the layers for the range of one read. The POSIX layer reads the committed
 //! bytes, and then calls [`Unflushed::put_over`]. That applies the layers from the oldest to the newest, each
@@ -13,7 +14,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-/// Converts a distance within a range that is in memory, so it fits into `usize`.
+/// Converts the distance between two offsets of a file into an index of a buffer. Saturates if it does not
+/// fit into `usize`.
 pub fn index(distance: u64) -> usize {
     usize::try_from(distance).unwrap_or(usize::MAX)
 }

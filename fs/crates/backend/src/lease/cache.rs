@@ -11,12 +11,17 @@
 //! 1. It arrives with a grant ([`LeaseCache::granted`]), or with an inode that this node creates. It is
 //!    [usable](LeaseCache::usable) once the node has applied the log up to the grant's index.
 //! 2. A call that must keep it across a wait *pins* it. Each change notes its number in the lease.
-//! 3. The leader [recalls](LeaseCache::recalled) it. The kernel gets no more answers to cache under it, and
-//!    [`LeaseCache::forget_step`] leads the caller through invalidating the earlier ones.
+//! 3. The leader [recalls](LeaseCache::recalled) it, because another node needs it. The kernel gets no more
+//!    answers to cache under it, and [`LeaseCache::forget_step`] leads the caller through invalidating the
+//!    earlier ones.
 //! 4. The caller [closes](LeaseCache::close) it to new calls, waits for the pins to end, commits the changes,
 //!    and [releases](LeaseCache::release) it.
 //!
-//! Without a recall, [`LeaseCache::evict`] returns old, unused leases when there are too many.
+//! Without a recall, [`LeaseCache::evict`] returns old, unused leases when there are too many. And all leases
+//! end at once with the node's *session*, its connection to the cluster.
+//!
+//! Most leases are those of inodes. A *range* is one shared lease for the attributes of 4,096 neighbouring
+//! inodes. `key.rs` has the other kinds, which this file treats like inodes.
 //!
 //! # The kernel's cache
 //!
@@ -27,9 +32,10 @@
 //!
 //! # Invariants
 //!
-//! - No lease is released or evicted while a call pins it.
-//! - A lease is ended that way only after the kernel has forgotten the answers that rely on it. A lease that
-//!   only becomes shared keeps them, because no other node can change the inode then.
+//! - No lease is released or evicted while a call pins it. A pin does not protect against the end of the
+//!   session, or against the leader's word that this node does not hold the lease.
+//! - A lease is released or evicted only after the kernel has forgotten the answers that rely on it. A lease
+//!   that only becomes shared keeps them, because no other node can change the inode then.
 //! - The mount log, from which the next daemon takes the leases over, has a lease before its first use. It
 //!   learns of a release before the leader does.
 
@@ -96,7 +102,8 @@ struct HeldLease {
     is_synced: bool,
 }
 
-/// Until when the kernel uses answers that rely on a lease.
+/// Until when the kernel uses answers that rely on a lease. The *end* of an answer is the moment at which its
+/// TTL runs out.
 #[derive(Debug, Clone, Copy, Default)]
 struct KernelUse {
     /// The end of the last recorded answer.
@@ -165,7 +172,7 @@ struct UnansweredRequest {
 pub struct Pinned {
     pub keys: Vec<LeaseKey>,
     /// Value of [`LeaseCache::grants`] at that time. It tells these leases from later ones of the same
-    /// inodes, under another session.
+    /// inodes, under another session: those have a higher `grant`.
     grants: u64,
     /// Its entry in [`LeaseCache::open_pins`].
     number: u64,
@@ -211,8 +218,9 @@ pub struct LeaseCache {
     contended: ContendedLeases,
     /// How many leases have arrived so far.
     grants: u64,
-    /// Value of `grants` when this node last gave up an exclusive lease. That may have been a directory's, so
-    /// other nodes may know the names of the inodes that this node had created until then.
+    /// Value of `grants` when this node last gave up or reduced an exclusive lease, or got a new link to the
+    /// leader. That may have freed a directory, so other nodes may know the names of the inodes that this
+    /// node had created until then.
     revealed_grants: u64,
     next_pin: u64,
     /// The numbers of all [`Pinned`] that have not ended. Only debug builds fill this. The counter of a lease
@@ -370,8 +378,8 @@ impl LeaseCache {
             .is_some_and(|held| held.is_synced)
     }
 
-    /// Another node has taken this lease. If the lease comes back, the kernel may not cache its answers at
-    /// once (`contended.rs`).
+    /// Notes that another node has taken this lease. If the lease comes back, the kernel is at first not
+    /// allowed to cache answers under it (`contended.rs`).
     pub fn note_loss(&mut self, ino: Ino, is_directory: bool) {
         self.contended.note_loss(LeaseKey::of_inode(ino), is_directory);
     }
@@ -407,8 +415,8 @@ impl LeaseCache {
             time = time.min(now.since(held.uncontended_since) / CACHE_SHARE);
         }
 
-        // A young lease gets `FIRST_TTL` on trust, but only with a higher `longest`. The limit is this low
-        // for an unrecorded answer, and a recall would have to wait for its whole TTL.
+        // A young lease gets `FIRST_TTL` on trust, but only for a recorded answer. For an unrecorded one, the
+        // caller's `longest` is at most `FIRST_TTL`, and a recall would have to wait for the whole TTL.
         if time < FIRST_TTL && longest > FIRST_TTL && self.contended.count_young_answer() {
             time = FIRST_TTL;
         }
@@ -538,7 +546,8 @@ impl LeaseCache {
         )
     }
 
-    /// The kernel has forgotten the entries of the [`ForgetStep::Tell`] whose time ends at `until`.
+    /// The kernel has forgotten the entries of the [`ForgetStep::Tell`] whose time ends at `until`. That time
+    /// identifies the step, so a late report does not end the wait for a newer one.
     pub fn note_told(&mut self, key: LeaseKey, until: Moment) {
         if let Some(held) = self
             .held
@@ -568,7 +577,8 @@ impl LeaseCache {
             .is_some_and(|held| held.is_created_here && held.grant > self.revealed_grants)
     }
 
-    /// The message that reports new inodes to the leader. It must be sent before another node can find them.
+    /// The message that *claims* the leases of the inodes that this node has created, by reporting them to
+    /// the leader. It must be sent before another node can find them.
     pub fn claim(&mut self) -> Option<ToLeader> {
         if self.unclaimed.is_empty() {
             return None;
@@ -734,8 +744,9 @@ impl LeaseCache {
         recall.is_some_and(|recall| recall.draining)
     }
 
-    /// Lets no new call use a recalled lease, and returns whether it can be released. If this node keeps a
-    /// shared lease, the kernel may keep what it has cached.
+    /// Returns whether a recalled lease can be released. Once the kernel has forgotten its answers, this also
+    /// closes the lease to new calls. If this node keeps a shared lease, the kernel may keep what it has
+    /// cached.
     pub fn close(&mut self, key: LeaseKey, now: Moment) -> Closing {
         let Some(held) = self.held.get_mut(&key) else {
             return Closing::Gone;
@@ -775,6 +786,7 @@ impl LeaseCache {
         {
             self.revealed_grants = self.grants;
         }
+        // Only frees the lease's entries. The result is not needed.
         self.kernel_answers.take(key, Moment::NEVER);
     }
 
@@ -834,9 +846,10 @@ impl LeaseCache {
         (!leases.is_empty()).then_some(ToLeader::Release { leases })
     }
 
-    /// For a node that the leader has bypassed during its silence: gives up all that it can. Reduces each
-    /// unused lease to the mode that `needed` returns for its key and the number of its last change, and ends
-    /// unused ranges. Only the report on the next link tells the leader.
+    /// Gives up all that this node can do without. This is for a node that was silent for so long that the
+    /// leader has *bypassed* it, and has granted its leases to others without a recall. Reduces each unused
+    /// lease to the mode that `needed` returns for its key and the number of its last change, and ends unused
+    /// ranges. Only the report on the next link tells the leader.
     pub fn keep_only(&mut self, now: Moment, needed: impl Fn(LeaseKey, u64) -> Option<LeaseMode>) {
         let mut unneeded = Vec::new();
         for (&key, held) in &mut self.held {
@@ -879,7 +892,7 @@ impl LeaseCache {
         (self.held.iter().map(lease).collect(), requests.collect())
     }
 
-    /// Drops leases that this node does not have, according to the leader.
+    /// Drops these leases at once, whether they are in use or not. Does not tell the leader.
     pub fn drop_held(&mut self, keys: &[LeaseKey]) {
         for key in keys {
             self.remove(*key);

@@ -1,13 +1,16 @@
 //! Keeps the kernel from caching answers under leases that nodes compete for.
 //!
-//! If the kernel has cached a name or attributes under a lease, a recall of that lease waits up to 120 ms
-//! before the node can make the kernel forget them (`ANSWER_DELAY_MAX` in `cache.rs`). A thousand uncached
-//! requests cost about as much time. So after another node has taken a lease, the next thousand answers under
-//! it are not cached. Only a lease that is read that often between two conflicts gets the cache again.
+//! A *lease* is a node's permission to use an inode without asking the cluster. The leader *recalls* it when
+//! another node needs it. If the kernel has cached a name or attributes (an *answer*) under a lease, the
+//! recall waits up to 120 ms before the node can make the kernel forget them (`ANSWER_DELAY_MAX` in
+//! `cache.rs`). A thousand uncached requests cost about as much time. So after another node has taken a
+//! lease, the next thousand answers under it are not cached. Only a lease that is read that often between two
+//! conflicts gets the cache again. The lease of a file, unlike that of a directory, must be taken twice
+//! before this rule applies.
 //!
 //! A *young* lease is one that arrived a moment ago, and so has no history that would justify a TTL. It
-//! normally gets a short one on trust. After any lost lease, the next thousand answers under young leases get
-//! no such TTL either.
+//! normally gets a short one on trust. After another node has taken the lease of any inode, the next thousand
+//! answers under young leases get no such TTL either.
 //!
 //! `LeaseCache` asks this module for each answer. All this only saves time: correctness does not depend on
 //! it.
@@ -16,7 +19,7 @@ use std::collections::{HashMap, VecDeque};
 
 use super::LeaseKey;
 
-/// How many answers are not cached after the loss of a lease.
+/// How many answers are not cached after the *loss* of a lease to another node.
 const UNCACHED_ANSWERS: u32 = 1000;
 /// Lost leases that are remembered. Beyond this, the one that was lost first is forgotten.
 const CONTENDED_LEASES_MAX: usize = 1024;

@@ -1,12 +1,16 @@
 //! Lists the names and attributes that the kernel has cached, by the lease on which each relies.
 //!
-//! The kernel repeats a cached answer until its TTL ends, without asking the daemon. When another node wants
-//! the lease, `LeaseCache` takes the lease's entries from this list, and has the kernel forget each one.
-//! Without the list, the recall would have to wait for the end of the TTL.
+//! A *lease* is this node's permission to use an inode without asking the cluster. An *answer* is the
+//! daemon's reply to a lookup or a stat. The kernel caches up to two *entries* of it: the name, which relies
+//! on the directory's lease, and the attributes, which rely on the lease that covers the inode. It repeats
+//! them until their TTL expires, without asking the daemon.
 //!
-//! The list is bounded. The caller asks `has_capacity` before it gives the kernel an answer, and allows only
-//! a short TTL for one that it cannot record. Expired entries are removed only when the list is full, or
-//! together with their lease.
+//! When another node wants a lease, `LeaseCache` takes the lease's entries from this table, and has the
+//! kernel forget each one. Without the table, that node would have to wait until they have expired.
+//!
+//! The caller keeps the table bounded. It asks `has_capacity` before it gives the kernel an answer. If the
+//! table is full, it records nothing, and allows only a short TTL, whose expiry it can wait for. Expired
+//! entries are removed only when the table is full, or together with their lease.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -18,9 +22,10 @@ use crate::{CachedAnswer, KernelEntry};
 
 use super::LeaseKey;
 
-/// Entries that are recorded at most. They take about 2 MB.
+/// With this many entries, the table counts as full. They take about 2 MB. Answers that `has_capacity` has
+/// admitted before are still recorded, so the table can have a few more.
 const ENTRIES_MAX: usize = 16_384;
-/// Interval between searches for outdated entries while the list is full.
+/// Interval between searches for expired entries while the table is full.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The entries of one lease, and until when the kernel may use each.
@@ -35,7 +40,7 @@ pub(crate) struct KernelAnswers {
 }
 
 impl KernelAnswers {
-    /// Whether another answer can be recorded. A full list first drops its expired entries.
+    /// Whether another answer can be recorded. A full table first drops its expired entries.
     pub(crate) fn has_capacity(&mut self, now: Moment) -> bool {
         if self.len >= ENTRIES_MAX && now >= self.next_cleanup {
             self.next_cleanup = now + CLEANUP_INTERVAL;
@@ -48,9 +53,10 @@ impl KernelAnswers {
         self.len < ENTRIES_MAX
     }
 
-    /// Records an answer that the kernel may use until `until`. `leases` has one key for each of its entries,
-    /// in their order: first the directory's if the answer has a name, then the one that covers the
-    /// attributes.
+    /// Records an answer that the kernel may use until `until`. `leases` must have one key for each entry of
+    /// the answer, in the same order: first the directory's if the answer has a name, then the one that
+    /// covers the attributes if it has those. The caller derives both from the answer's read set, so they
+    /// match.
     pub(crate) fn record(&mut self, leases: &[LeaseKey], answer: CachedAnswer, until: Moment) {
         for (lease, entry) in leases.iter().zip(answer.into_entries()) {
             self.add(*lease, entry, until);
@@ -60,7 +66,8 @@ impl KernelAnswers {
     /// The kernel may use `entry`, which relies on `lease`, until this time.
     pub(crate) fn add(&mut self, lease: LeaseKey, entry: KernelEntry, until: Moment) {
         match self.by_lease.entry(lease).or_default().entry(entry) {
-            // The end never moves back: after a rename, the name can have the later end of the old name.
+            // Keep the later expiry. A rename moves a cached name with the rest of its TTL, so the kernel may
+            // keep the entry for longer than the newest answer says.
             Entry::Occupied(mut known) => *known.get_mut() = until.max(*known.get()),
             Entry::Vacant(new) => {
                 new.insert(until);
@@ -78,6 +85,8 @@ impl KernelAnswers {
         current.map(|(entry, _)| entry).collect()
     }
 
+    /// Forgets all entries without telling the kernel. Only for the end of the node's session, which ends all
+    /// its leases. No TTL is longer than the time for which the leases were valid when it was given.
     pub(crate) fn clear(&mut self) {
         *self = Self::default();
     }

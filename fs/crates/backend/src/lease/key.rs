@@ -1,8 +1,8 @@
 //! Names the subject of a lease with one `u64`.
 //!
-//! A lease covers an inode, a range of inodes, a project (a directory tree whose use is counted, such as a
-//! volume), or the link from a directory to its parent (a *rename lease*). Each kind has its own interval of
-//! numbers:
+//! A *lease* is the leader's permission to read or change something without asking the cluster. It covers an
+//! inode, a range of inodes, a project (a directory tree whose use is counted, such as a volume), or the link
+//! from a directory to its parent (a *rename lease*). Each kind has its own interval of numbers:
 //!
 //! | numbers | subject |
 //! |---|---|
@@ -18,7 +18,8 @@
 //! The leader's table tells only ranges from other keys. It treats projects and rename leases like inodes, so
 //! even a leader whose release does not know these kinds grants and recalls them correctly.
 //!
-//! Messages between nodes and the mount log contain these numbers, so they must never change.
+//! Messages between nodes, and the mount log that a daemon leaves to its successor, contain these numbers, so
+//! they must never change.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -28,8 +29,8 @@ use serde::{Deserialize, Serialize};
 
 /// This bit is set in the number of a range, and never in that of an inode.
 const RANGE_BIT: u64 = 1 << 63;
-/// The inodes of a range differ only in this number of low bits. So a range has 4,096 inodes, as many as a
-/// node reserves at a time.
+/// The inodes of a range differ only in this number of low bits. So a range has 4,096 inodes, as many numbers
+/// as a node reserves at a time for its new files.
 const RANGE_SIZE_BITS: u32 = 12;
 /// Projects have the last numbers below those of ranges.
 const FIRST_PROJECT_NUMBER: u64 = RANGE_BIT - (1 << ProjectId::BITS);
@@ -95,6 +96,7 @@ impl LeaseKey {
     #[must_use]
     pub const fn subject(self) -> LeaseSubject {
         if self.is_range() {
+            // The inverse of `range`. The shift pushes `RANGE_BIT` out.
             let first = (self.0 << RANGE_SIZE_BITS) & !RANGE_BIT;
             let last = first | ((1 << RANGE_SIZE_BITS) - 1);
             LeaseSubject::Range { first, last }

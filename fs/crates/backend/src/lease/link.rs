@@ -1,11 +1,14 @@
 //! The queue of messages from a lease holder to the leader.
 //!
-//! The holder sends while it has locked its state, so sending must never block. And the order of its messages
-//! matters, so none may be skipped. A full queue therefore closes the whole link. That is safe: each new link
-//! begins with a report of all held leases, and the holder repeats its requests.
+//! A *lease* is a node's permission to use an inode without asking the cluster. Its holder requests and
+//! releases leases through this *link*, and the leader answers a request with a *grant*. The holder sends
+//! while it has locked its state, so sending must never block. And the order of its messages matters, so none
+//! may be skipped. A full queue therefore closes the whole link. That is safe: each new link begins with a
+//! report of all held leases, and the holder repeats its requests.
 //!
 //! The link also stamps each message with the number of grants that the holder has processed. A release can
-//! cross a new grant of the same lease on the network, and the leader detects that by the stamp.
+//! cross a new grant of the same lease on the network, and is then about the earlier lease. The leader sees
+//! from the stamp that the holder did not know that grant, and ignores the release.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -84,7 +87,7 @@ impl LeaseLink {
             .try_send((message, self.grants.load(Ordering::SeqCst)))
             .is_ok();
         if !sent {
-            // Messages after a lost one must not arrive.
+            // The queue is full, or its receiver is gone. Messages after a lost one must not arrive.
             self.down.cancel();
         }
         sent

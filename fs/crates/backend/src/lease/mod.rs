@@ -13,7 +13,8 @@
 //! A holder sends [`ToLeader`], and receives the leader's messages as calls of [`LeaseHolder`].
 //!
 //! 1. On each new link to a leader, the holder reports all its leases. The leader keeps leases only in
-//!    memory, so a new leader grants nothing until it has these reports.
+//!    memory, so a new leader grants nothing until each session has reported, has ended, or has been silent
+//!    for so long that its leases have expired.
 //! 2. The holder requests leases. If another session holds a conflicting one, the leader *recalls* it. That
 //!    session commits its changes, and releases the lease.
 //! 3. The leader grants the request, with a log index. Once the new holder has applied the log up to that
@@ -23,8 +24,9 @@
 //! leader before another node can find the inode.
 //!
 //! All leases of a session end with it, and the leader gives away those of a session that has been silent for
-//! a while. So a node may use its leases only until [`LeaseHolder::valid_until`], which each confirmed
-//! keep-alive extends. docs/design/leases.md explains these times.
+//! a while. So a node may use its leases only until [`LeaseHolder::valid_until`], which moves on each time
+//! that the leader confirms one of the node's periodic keep-alive messages. docs/design/leases.md explains
+//! these times.
 //!
 //! `table.rs` is the leader's side, `cache.rs` the holder's, and `link.rs` the queue from one to the other.
 
@@ -56,8 +58,9 @@ pub const SESSION_LEASES_MAX: usize = 65_536;
 pub const REQUEST_LEASES_MAX: usize = 1024;
 /// Requests of one session that may wait at a time.
 pub const SESSION_REQUESTS_MAX: usize = 4096;
-/// A margin for the answers of an earlier daemon. The kernel may store an answer this late, and so keep it
-/// this much longer than its TTL.
+/// A daemon that continues the mount of an earlier one must wait until the kernel's cached names and
+/// attributes have expired. This is a margin for that wait: the kernel may store an answer this late, and so
+/// keep it this much longer than its TTL.
 pub const CACHE_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// What a lease permits. The order matters: the greater mode includes the lesser one.
@@ -91,7 +94,7 @@ impl Lease {
         Self { key, mode }
     }
 
-    /// Converts an entry of the mount log's map of leases.
+    /// Converts an entry of the map in which the mount log keeps the leases for the next daemon.
     #[must_use]
     pub fn logged((key, is_exclusive): (&LeaseKey, &bool)) -> Self {
         let mode = if *is_exclusive {
@@ -111,15 +114,17 @@ pub type KeptLease = (LeaseKey, Option<LeaseMode>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ToLeader {
     /// Requests all of these leases at once, at most [`REQUEST_LEASES_MAX`]. The leader may answer late, but
-    /// never refuses while the session lives. [`LeaseHolder::granted`] gets the answer.
+    /// grants each request within the limits above while the session lives. [`LeaseHolder::granted`] gets the
+    /// answer.
     Acquire {
         /// Chosen by the holder. A session never uses an id twice.
         id: u64,
         /// The leases that the holder needs. It keeps those that it has.
         leases: Vec<Lease>,
     },
-    /// Requests a shared lease of a range. The leader grants it at once if no other session holds or wants an
-    /// exclusive lease in the range. Otherwise it does not answer.
+    /// Requests one shared lease for the attributes of a *range* of 4,096 inodes. The leader grants it at
+    /// once if it knows that no other session holds or wants an exclusive lease in the range. Otherwise it
+    /// does not answer.
     TryRange {
         /// Chosen by the holder, from the same sequence as for `Acquire`.
         id: u64,
@@ -165,8 +170,8 @@ pub trait LeaseHolder: Send + Sync + 'static {
     /// inodes that it has created. The holder must repeat unanswered requests through `link`. Earlier links
     /// are dead.
     fn connected(&self, session: SessionId, link: LeaseLink) -> Vec<Lease>;
-    /// The leader has found that another session holds conflicting leases with these keys. This cannot happen
-    /// while sessions work. The holder must drop its leases.
+    /// The leader has found that another session holds conflicting leases with these keys. That is a defence
+    /// against a bug: the protocol does not lead there. The holder must drop these leases.
     fn refused(&self, keys: Vec<LeaseKey>);
     /// The leader has refused the report of [`LeaseHolder::connected`], because it has given some of these
     /// leases to others while this node was silent. The holder must give up each lease that it can do

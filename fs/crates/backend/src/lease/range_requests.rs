@@ -1,13 +1,14 @@
 //! Decides when a node requests one lease for the attributes of a whole range of 4,096 inodes.
 //!
-//! An application that stats many files, as a backup does, would cost one request to the leader for each.
-//! Files that were created together have neighbouring inode numbers, so one lease of their range can replace
-//! many requests.
+//! A node needs a *lease*, the leader's promise that no other node changes an inode, before it answers from
+//! its own state. So an application that stats many files, as a backup does, would cost one request to the
+//! leader for each. Files that were created together have neighbouring inode numbers, so one lease of their
+//! range can replace many requests.
 //!
 //! `LeaseCache` reports each *miss*: an inode whose attributes no held lease covers. The node requests the
-//! range at its 4th miss. The leader does not answer if another node writes in the range, so the node tries
-//! again at the 8th miss, the 16th, and so on. No call waits for a range: it requests its own inode in any
-//! case.
+//! range at its 4th miss. The leader does not answer if another node may be writing in the range, so the node
+//! tries again at the 8th miss, the 16th, and so on. No call waits for a range: it requests its own inode in
+//! any case.
 
 use std::collections::HashMap;
 
@@ -24,8 +25,9 @@ const MISSES_MIN: u32 = 4;
 #[derive(Debug, Default)]
 pub(crate) struct RangeRequests {
     misses: HashMap<LeaseKey, u32>,
-    /// The id and range of the last request. A late answer to an earlier request is ignored. If the leader
-    /// recalls that range, this node answers that it does not hold it.
+    /// The id and range of the last request. A late grant of an earlier request is ignored. That is safe: the
+    /// leader then counts a lease that this node never uses, and if it asks for that range back, the node
+    /// answers with a release.
     last_request: Option<(u64, LeaseKey)>,
 }
 

@@ -1,25 +1,29 @@
 //! The leader's table of leases: which session holds which ones, and which requests wait.
 //!
-//! A lease lets a node's session read an inode (shared) or change it (exclusive) without asking the cluster.
-//! The table must never let two sessions hold conflicting leases, and must let no request wait for ever. It
-//! lives only in memory, and uses neither a clock nor the network. The leader's lease manager in `cluster`
-//! passes it each message of a node, and then sends what [`LeaseTable::take_orders`] returns.
+//! A lease lets a node's *session*, its connection to the cluster, read an inode (shared) or change it
+//! (exclusive) without asking the cluster. The table must never let two sessions hold conflicting leases, and
+//! must let no request wait for ever. It lives only in memory, and uses neither a clock nor the network. The
+//! leader's lease manager in `cluster` passes it each message of a node, and then sends what
+//! [`LeaseTable::take_orders`] returns.
 //!
 //! **Requests.** All requests stand in one queue. A request is granted as a whole, once no other session
 //! holds a conflicting lease, and no earlier request of another session waits for one. So the oldest request
-//! waits only for holders, and the table *recalls* their leases: it orders them to release these. Each change
-//! of the table collects the requests that it may have unblocked in a set `to_check`, and ends with
+//! waits only for holders, and the table *recalls* their leases: it orders them to release these. A change of
+//! the table collects the requests that it may have unblocked in a set `to_check`, and ends with
 //! `check_requests`.
 //!
-//! **A new leader** knows no leases. Each session reports its own with [`LeaseTable::hello`], and nothing is
-//! granted while a report is awaited.
+//! **A new leader** knows no leases. Each session reports its own with [`LeaseTable::hello`], also on each
+//! later connection. Nothing is granted while a first report is *awaited*. A session that ends or is bypassed
+//! is not awaited any more.
 //!
 //! **A release can cross a grant** of the same key on the network. It is then about the earlier lease, and
 //! must not end the new one. So the table numbers each session's grants, and a release says how many of them
 //! its sender had seen. The table ignores the release of a lease whose grant the sender had not seen.
 //!
-//! `table/ranges.rs` adds leases for ranges of inode numbers. `table/bypass.rs` lets others go on while a
-//! holder is silent. The invariants stand at [`LeaseTable`], and `table/invariants.rs` checks them.
+//! A *key* names what a lease covers, usually one inode. `table/ranges.rs` adds *ranges*: one shared lease
+//! for the attributes of 4,096 neighbouring inodes. `table/bypass.rs` lets others go on while a holder is
+//! silent: the table then *bypasses* that session, grants its leases without a recall, and keeps a *record*
+//! of them for its return. The invariants stand at [`LeaseTable`], and `table/invariants.rs` checks them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +77,8 @@ struct SessionLease {
     session: SessionId,
     mode: LeaseMode,
     /// Number of the session's last grant that covered this lease, counted from 1. It is 0 for a lease that
-    /// the session has reported or claimed, so that each release of it counts.
+    /// the session has reported, or has claimed for an inode that it created, so that each release of it
+    /// counts.
     grant: u64,
     /// The lease's position in [`Session::by_age`].
     age: u64,
@@ -116,7 +121,8 @@ struct Session {
     grants: u64,
     /// The next position in `by_age`.
     next_age: u64,
-    /// The keys of all its leases, ordered by when they were granted or last checked for excess.
+    /// The keys of all its leases, the oldest first. If it holds too many, they are recalled in this order. A
+    /// further grant, or such a recall, moves a lease to the end.
     by_age: BTreeMap<u64, LeaseKey>,
     /// How many of its leases are recalled.
     recalled: usize,
@@ -216,9 +222,10 @@ impl LeaseTable {
         let mut refused = BTreeSet::new();
         for mut lease in held {
             if lease.key.is_range() {
+                // A range is never exclusive, whatever the report says.
                 lease.mode = LeaseMode::Shared;
-                // A session that was bypassed before this report may have created a file in the range. Its
-                // record must have the range, so that it recalls the range when it returns.
+                // Another session, which is bypassed, may have created a file in the range. Its record must
+                // have the range, so that the range is recalled when that session returns.
                 self.note_taken(session, lease);
             }
             if self.has_conflicting_holder(session, lease.key, lease.mode) {
@@ -636,8 +643,9 @@ fn add_lease(
             state.by_age.remove(&holder.age);
             let mode = holder.mode.max(lease.mode);
 
-            // If the lease was recalled before this grant, the session's answer to the recall will be
-            // ignored. So the recall does not count any more, and is repeated if necessary.
+            // If the lease was recalled before this grant, the session's answer to the recall may cross the
+            // grant, and is then ignored. So a new grant voids the recall, and `grant` has the waiting
+            // requests repeat it. A claim (`grant` is 0) leaves the recall in force.
             let recalled = holder.recalled && grant <= holder.grant;
             state.recalled -= usize::from(holder.recalled && !recalled);
 

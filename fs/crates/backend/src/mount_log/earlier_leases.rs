@@ -1,9 +1,11 @@
 //! Holds the leases of an earlier daemon while the next daemon starts.
 //!
-//! The next daemon continues the earlier one's session, and so has its leases. A start on a slow device can
-//! take long, and other nodes may be waiting for those leases. The daemon cannot commit before it has opened
-//! its store, so it must keep the *dirty* leases: those with uncommitted changes. But it can give up the
-//! *clean* ones, which are all others.
+//! A *lease* is a node's permission to use an inode without asking the cluster. After a crash or a restart,
+//! the next daemon continues the earlier one's session with the cluster, and so has its leases. It reads them
+//! from the *mount log*, which is memory that outlives a daemon. A start on a slow device can take long, and
+//! other nodes may be waiting for those leases. The daemon cannot commit before it has opened its files on
+//! the device, so it must keep the *dirty* leases: those under which a change may be uncommitted. But it can
+//! give up the *clean* ones, which are all others.
 //!
 //! The starting daemon waits until [`EarlierLeases::valid_until`] has passed, because the kernel may answer
 //! from its cache under the leases until then. It then calls [`EarlierLeases::keep_only_dirty`], and reports
@@ -50,8 +52,8 @@ impl EarlierLeases {
     }
 
     /// Until when earlier daemons could use the leases. `latest` is the caller's upper bound for that time.
-    /// If the last daemon has not recorded the time, the bound of the first call stands in for it. So the
-    /// result does not move on with the caller's clock.
+    /// The result is never later. If the last daemon has not recorded the time, the bound of the first call
+    /// stands in for it. So the result does not move on with the caller's clock.
     #[must_use]
     pub fn valid_until(&self, latest: Moment) -> Moment {
         latest.min(*self.valid_until.get_or_init(|| latest))

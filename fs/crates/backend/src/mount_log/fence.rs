@@ -1,19 +1,21 @@
 //! Fences a mount: ends it for good when the node has lost a session on which its applications rely.
 //!
-//! When a session ends, its locks and leases go to other nodes, which may already run the successors of this
-//! node's applications. The old applications must not write any more. An error for each old descriptor would
-//! not keep them out, because a database recovers and opens its files again. After the end of a mount, the
-//! kernel also refuses the working directories in it, and its bind mounts in containers.
+//! A *session* is a node's connection to the cluster. When it ends, its file locks and its permissions to
+//! change files (*leases*) go to other nodes, which may already run new instances of this node's
+//! applications. The old applications must not write any more. An error for each old descriptor would not
+//! keep them out, because a database recovers and opens its files again. After the end of a mount, the kernel
+//! also refuses the working directories in it, and its bind mounts in containers.
 //!
-//! The layer that finds a [`FenceCause`] calls [`MountLog::fence`]. The flag lives in the mount log because
-//! that is what would otherwise carry the mount over to the next daemon. Then:
+//! The layer that finds a [`FenceCause`] calls [`MountLog::fence`]. The flag lives in the *mount log*, the
+//! memory that outlives the daemon, because that would otherwise carry the mount over to the next daemon.
+//! Then:
 //!
 //! 1. The log is invalidated, so that no daemon continues the mount, even if this one crashes now.
 //! 2. The daemon refuses each call, because [`MountLog::is_fenced`] is true.
 //! 3. The task that waits in [`MountLog::fenced`] aborts the FUSE connection, and the daemon starts again
 //!    with a new mount.
 //!
-//! A mount on which applications only read is not fenced, and goes on under a new session.
+//! A mount on which applications only read, and hold no lock, is not fenced, and goes on under a new session.
 
 use std::fmt;
 

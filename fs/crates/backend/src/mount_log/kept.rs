@@ -1,9 +1,10 @@
 //! Replays the records of a mount log into the state of the mount, and finds the changes that are not
 //! committed.
 //!
-//! A daemon acknowledges changes before they commit, and records them in the mount log. The next daemon uses
-//! [`KeptMount`] to learn what it must take over and make again. A running daemon uses it to shorten its log:
-//! `apply` reads the records, and `records` writes the fewest that give the same state.
+//! A daemon acknowledges changes before they commit, and records them in the *mount log*, which is memory
+//! that outlives it. After a crash or a restart, the next daemon uses [`KeptMount`] to learn what it must
+//! take over and make again. A running daemon uses it to shorten its log: `apply` reads the records, and
+//! `records` writes the fewest that give the same state.
 //!
 //! # Which changes are committed
 //!
@@ -13,17 +14,20 @@
 //! - Writes and truncations commit file by file. For each file, all below its number in `files_committed` are
 //!   committed.
 //!
-//! A `SetAttr` can have a part on each path. If the daemon ended while a proposal was on its way, the log
-//! cannot say whether it has committed. The next daemon asks the cluster, and passes the answer to
-//! [`KeptMount::settle`] before it reads [`KeptMount::uncommitted_changes`].
+//! A `SetAttr` can have a part on each path. A *proposal* is an entry on its way into Raft's log: a *batch*
+//! of acknowledged changes, or a single change for which a *request* of the kernel still waits. If the daemon
+//! ended while a proposal was on its way, the mount log cannot say whether it has committed. The next daemon
+//! asks the cluster, and passes the answer to [`KeptMount::settle`] before it reads
+//! [`KeptMount::uncommitted_changes`].
 //!
 //! # Invariants
 //!
 //! - Making those changes again, in their order, gives the state that applications have seen. So an append is
 //!   repeated at its first offset, and a committed truncation is never repeated.
-//! - A committed change of attributes is repeated only if an earlier, repeated write would undo it.
-//! - The end of a session drops its leases, lock owners, changes and proposals. Open files, answers and lost
-//!   changes stay.
+//! - A committed `SetAttr` is repeated only after a repeated write or truncation of its file, which could
+//!   undo its times. Its mode is not repeated even then (`keep_committed_modes`).
+//! - The end of a *session*, the node's connection to the cluster, drops its leases, lock owners, changes and
+//!   proposals. Open files, the answers to requests, and the table of lost changes stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,7 +70,7 @@ pub struct KeptMount {
     proposed: BTreeMap<u64, ProposalOrigin>,
     /// What each request has got so far, by its number, while the kernel may still repeat it.
     answers: BTreeMap<u64, EarlierAnswers>,
-    /// Committed changes are forgotten when there are this many changes.
+    /// When `changes` has this many entries, the committed ones are removed from it.
     forget_at: usize,
 }
 
@@ -84,7 +88,8 @@ struct Uncommitted {
 
 impl KeptMount {
     /// Replays one record. `keeps_answers` gets the number of a request, and says whether the kernel may
-    /// repeat it.
+    /// repeat it. Only then does the request's answer have to stay, so that the repetition gets it without a
+    /// second change.
     pub(super) fn apply(&mut self, record: Record, keeps_answers: &dyn Fn(u64) -> bool) {
         match record {
             Record::Connection(connection) => self.connection = Some(connection),
@@ -221,6 +226,7 @@ impl KeptMount {
         match (self.proposed.get(&number), answer) {
             (Some(ProposalOrigin::Request(..)), Some(Ok(reply))) => self.decided(number, Some(reply)),
             (Some(ProposalOrigin::Batch), Some(answer)) => {
+                // Taken first, because `forget_batch` would drop it.
                 let batch = self.batch.take();
                 self.forget_batch();
                 if let Some(batch) = batch {
@@ -352,7 +358,8 @@ impl KeptMount {
         Some(again)
     }
 
-    /// The leases under which a change may be uncommitted.
+    /// The leases under which a change may be uncommitted. A starting daemon must keep these, or another node
+    /// could change the same inodes before that change has committed.
     pub(super) fn dirty_leases(&self) -> BTreeMap<LeaseKey, bool> {
         let needed = self.needed_changes();
         let changes = needed.iter().filter_map(|number| self.changes.get(number));
@@ -371,7 +378,8 @@ impl KeptMount {
     }
 
     /// Any inode whose bytes, names or attributes have an uncommitted change. Locks do not count. If the
-    /// session has ended, such a change is lost, and the mount must be fenced.
+    /// session has ended, such a change is lost, and the mount must be *fenced*: ended, so that no
+    /// application builds on that change.
     #[must_use]
     pub fn uncommitted_inode(&self) -> Option<Ino> {
         let mut changes = self.changes.values().filter(|change| {

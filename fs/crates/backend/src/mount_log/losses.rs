@@ -1,9 +1,10 @@
 //! How the mount log stores lost changes: those that this node has acknowledged, and then could not commit.
 //!
-//! fsync must report each such loss once through each open file (the crate's `losses.rs` has the rules). A
-//! restart of the daemon must not hide a loss. So the log records the newest loss of each subject, and for
-//! each open file the number of the last loss that it need not report. [`KeptLosses`] is what the next daemon
-//! reads from these records.
+//! After such a loss, the next fsync of each open file that it concerns must fail (the crate's `losses.rs`
+//! has the rules). A restart of the daemon must not hide a loss. So the *mount log*, which is memory that
+//! outlives the daemon, records the newest loss of each subject, and for each open file its *mark*: the
+//! number of the last loss that it need not report. [`KeptLosses`] is what the next daemon reads from these
+//! records.
 //!
 //! The types are stored by the position of their variants and fields, so those must stay in their order.
 
@@ -29,7 +30,7 @@ pub struct KeptLoss {
     /// Losses are numbered from 1 on, in the order in which they happen.
     pub number: u64,
     pub cause: MetaError,
-    /// Whether an fsync has failed because of this loss.
+    /// Whether an fsync has failed because of this loss. Then files that are opened later need not report it.
     pub is_reported: bool,
 }
 

@@ -1,4 +1,6 @@
-//! The file in memory (a `memfd`) that contains the mount log, which the next daemon reads after a crash.
+//! The file in memory (a `memfd`) that contains the mount log, which the next daemon reads after a crash. The
+//! log has the daemon's open files, uncommitted changes and *leases* (its permissions to use inodes without
+//! asking the cluster).
 //!
 //! The file is mapped, so a record costs no system call. It is sparse: only written pages take memory. It has
 //! a header of one page, two *slots* for logs, and an area for the large payloads of writes. One slot has the
@@ -20,8 +22,8 @@
 //! The daemon can be killed between any two writes, and the file must always have a valid log. The memory
 //! outlives the process, so only the order of the writes matters:
 //!
-//! - A log ends at a head of zeros. An append writes the new end first, then its contents, and its own head
-//!   last.
+//! - Each record begins with a *head*, its length and checksum, and a log ends at a head of zeros. An append
+//!   writes the new end first, then its contents, and its own head last.
 //! - A new log becomes current by one write of the header, after it is complete.
 //! - The payloads of the current log stay until then.
 
@@ -49,8 +51,9 @@ const PAYLOAD_BYTES_MAX: usize = 256 << 20;
 const SPARE_BYTES: usize = 2 << 20;
 /// Header field: until when the leases are valid, in milliseconds of the monotonic clock.
 const VALIDITY_FIELD: usize = 8;
-/// Header field: the one run that may trust [`VALIDITY_FIELD`], which is the run after that of its writer. If
-/// a daemon counts its run but sets neither field, its successor takes the validity for unknown.
+/// Header field: the one run that may trust [`VALIDITY_FIELD`], which is the run after that of its writer. A
+/// daemon that does not write these fields may still have renewed the leases. Its successor finds another
+/// run's number here, and so takes the validity for unknown.
 const VALIDITY_RUN_FIELD: usize = 9;
 /// This header field and the next two: [`Announced`].
 const ANNOUNCED_FIELD: usize = 10;
@@ -61,7 +64,7 @@ const ANNOUNCED_FIELD: usize = 10;
 pub struct Announced {
     /// The last entry of Raft's log whose changes were announced.
     pub log_index: u64,
-    /// The ctime of one of the last changes.
+    /// The ctime of one of the last announced changes, in seconds.
     pub time_s: i64,
     /// A file still waits for an event, such as that of its writer's close.
     pub owes_events: bool,
@@ -244,7 +247,7 @@ impl MemoryFile {
         self.free_log(1 - self.slot, LOG_BYTES_MAX)
     }
 
-    /// Names this log in the header. The fence keeps that write behind those of the records.
+    /// Names this log in the header. The memory fence keeps that write behind those of the records.
     fn make_current(&mut self) -> io::Result<()> {
         std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
         self.write_header(1, self.slot as u64)?;
@@ -285,7 +288,8 @@ impl MemoryFile {
         self.write_header(VALIDITY_RUN_FIELD, self.read_header(2)?.wrapping_add(1))
     }
 
-    /// The validity that the daemon before run number `run` has recorded. It stays recorded for the next run.
+    /// The validity that the daemon before run number `run` has recorded, or `None` if it has not. It stays
+    /// recorded for the next run.
     pub(super) fn inherit_validity(&mut self, run: u64) -> io::Result<Option<u64>> {
         if self.read_header(VALIDITY_RUN_FIELD)? != run {
             return Ok(None);

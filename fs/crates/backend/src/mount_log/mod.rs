@@ -1,9 +1,14 @@
 //! The mount log: records in memory with which the next daemon continues this daemon's mount.
 //!
-//! A daemon acknowledges changes before they commit, and only it knows the open files, lock owners and leases
-//! of its node. All that would be lost in a crash or a restart of the daemon. So the daemon records it in a
-//! file in memory. systemd, or a small parent process, keeps that file and the FUSE connection open when the
-//! daemon ends. The log does not survive a reboot, but neither do the applications that rely on it.
+//! A daemon acknowledges changes before they commit, and only it knows the open files, lock owners and
+//! *leases* (the leader's permissions to use inodes without asking) of its node. All that would be lost in a
+//! crash or a restart of the daemon. So the daemon records it in a file in memory. systemd, or a small parent
+//! process, keeps that file and the FUSE connection open when the daemon ends. The log does not survive a
+//! reboot, but neither do the applications that rely on it.
+//!
+//! A *request* here is a FUSE request of the kernel. A *proposal* is a change on its way into Raft's log:
+//! either a *batch* of acknowledged changes, or one change for which its request still waits. A *session* is
+//! the node's connection to the cluster, with which its leases, locks and uncommitted changes end.
 //!
 //! Each layer appends its own records through [`MountLog`]. When the log has grown, the shortest log with the
 //! same meaning replaces it. Large payloads of writes lie apart from the records, and are freed as soon as
@@ -21,9 +26,10 @@
 //!
 //! # Invariants
 //!
-//! - A change is recorded before its request is answered, a lease before its use, and a proposal before it is
-//!   sent.
-//! - A request's answers stay in the log until the kernel has the reply.
+//! - A change is recorded before its request is answered, and a lease before its use. A proposal is recorded
+//!   before it is sent, if it serves a batch or a request. The next daemon needs no other proposals.
+//! - A request's answers stay in the log until the kernel has the reply. Only a takeover can drop some: it
+//!   copies those of the newest `CARRIED_REQUESTS_MAX` requests.
 //! - A log is complete or invalid. If a record cannot be written, the log is disabled: the mount goes on, but
 //!   no daemon can continue it.
 //!
@@ -75,8 +81,8 @@ const LARGE_PAYLOAD_BYTES: usize = 2048;
 /// killed, or whose reply was the last act of a daemon.
 const CARRIED_REQUESTS_MAX: usize = 1024;
 
-/// The log of one mount. The default value is disabled and records nothing. It serves a daemon whose file no
-/// other process would keep.
+/// The log of one mount. The default value is disabled and records nothing. It is for a daemon without a
+/// supervisor that would keep the file.
 #[derive(Default)]
 pub struct MountLog {
     writer: Mutex<Option<LogWriter>>,
@@ -130,7 +136,8 @@ impl EarlierLog {
 
         let (batch_proposal, batch_items) = mount.undecided_batch().unzip();
         let appender = Arc::new(MountLog::with(LogWriter {
-            // Never shorten this log. That would write to the file's other slot, where the new log grows.
+            // Never shorten this log. The file has two *slots* for logs, and shortening writes to the other
+            // one, where the new log grows.
             replace_at: usize::MAX,
             batch_items: batch_items.unwrap_or_default(),
             batch_proposal,
@@ -195,6 +202,7 @@ impl MountLog {
         if let Some(connection) = earlier.mount.connection {
             log.connection(connection);
         }
+        // Only carries over which session has ended last. The new log has no session yet that this could end.
         log.session_over(earlier.mount.last_ended_session);
         Ok(Arc::new(log))
     }
@@ -433,8 +441,9 @@ impl MountLog {
                 return writer.append(&Record::Decided(number, reply.cloned()));
             };
             let Some(upto) = kept::committed_part(&writer.batch_items, reply) else {
-                // The whole batch has committed. This is the only outcome without a record. So if the cluster
-                // has forgotten the answer to an undecided batch, the next daemon concludes this.
+                // The whole batch has committed. This is the only outcome without a record here: the caller
+                // records it later, with `queue_committed`. So if the cluster has forgotten the answer to an
+                // undecided batch, the next daemon concludes that all of it has committed.
                 return Ok(());
             };
 
@@ -484,8 +493,8 @@ impl MountLog {
         origin::changing_request();
 
         let index = answers.iter().position(|(made, _)| is_same(made, op))?;
-        // A lock can safely be requested twice. Its first answer may be outdated: the blocker may have left, or the
-        // last daemon may have taken the lock back.
+        // A lock or an unlock gets no recorded answer, and is made again, which is safe. Its first answer may
+        // be outdated: the blocking lock may have ended, or the last daemon may have undone the lock.
         op.lock_change().is_none().then(|| answers.remove(index).1)
     }
 }

@@ -1,12 +1,15 @@
 //! Tells the mount log which request of the kernel, or which batch, the present task works for.
 //!
-//! After a crash of the daemon, the kernel repeats each request that has no reply. The next daemon must
-//! recognise those that have made their change already, so the mount log records each change with the number
-//! of its request. That record is written several layers below the one that knows the number. A task-local
-//! variable carries it there, in place of a parameter in each call.
+//! The *mount log* is memory that outlives the daemon, from which the next daemon continues the mount. After
+//! a crash of the daemon, the kernel repeats each request that has no reply. The next daemon must recognise
+//! those that have made their change already, so the mount log records each change with the number of its
+//! request. That record is written several layers below the one that knows the number. A task-local variable
+//! carries it there, in place of a parameter in each call.
 //!
-//! The FUSE layer runs requests inside [`for_request`], and `write-behind` proposes each batch of changes
-//! inside [`for_batch`]. Other work has no origin. A newly spawned task does not inherit one.
+//! The FUSE layer runs requests inside [`for_request`], and `write-behind` sends each *batch*, a group of
+//! changes that it has acknowledged already, to Raft inside [`for_batch`]. That request or batch is the
+//! task's *origin*. Other work has none, and the mount log does not record what it sends to Raft. A newly
+//! spawned task does not inherit one.
 
 use std::cell::Cell;
 

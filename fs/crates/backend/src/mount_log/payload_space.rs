@@ -24,9 +24,9 @@ pub(super) struct PayloadSpace {
     size: usize,
     /// Offset and length of unused parts below `end`. No two of them are neighbours.
     free: BTreeMap<usize, usize>,
-    /// Everything from here on is unused.
+    /// Everything from this offset on is unused.
     end: usize,
-    /// From here on, nothing takes memory.
+    /// The end of the pages that may have been written, and so take memory.
     touched: usize,
     /// Everything below this belongs to an earlier log.
     reserved: usize,
@@ -51,7 +51,8 @@ impl PayloadSpace {
         self.touched = self.reserved;
     }
 
-    /// The earlier log is not needed any more.
+    /// The earlier log is not needed any more, so its block can be used again. Its memory is not returned to
+    /// the system here.
     pub(super) fn release_reserved(&mut self) {
         let len = std::mem::take(&mut self.reserved);
         if len > 0 {
@@ -108,7 +109,8 @@ impl PayloadSpace {
         // It was the last payload, so the used part shrinks.
         self.end = offset;
         let keep = self.end + SPARE_BYTES;
-        // Wait until twice the spare memory is unused: freeing memory costs more than writing to it.
+        // Return memory only when twice `SPARE_BYTES` are unused, so that it happens seldom: freeing memory
+        // costs more than writing to it.
         (self.touched > keep + SPARE_BYTES).then(|| {
             let unused = keep..self.touched;
             self.touched = keep;

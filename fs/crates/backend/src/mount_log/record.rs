@@ -1,6 +1,11 @@
 //! The records of the mount log, and their bytes. A daemon appends them to a file in memory, so that the next
 //! daemon can continue its mount after a crash. `kept.rs` says what they mean together.
 //!
+//! A *request* is a FUSE request of the kernel, which the kernel repeats for the next daemon if it has no
+//! reply. An *op* is a change of the replicated state, and a *proposal* is an op on its way into Raft's log.
+//! A *session* is the node's connection to the cluster, and a *lease* its permission to use an inode without
+//! asking.
+//!
 //! A *frame* is the length of a record (4 bytes), its CRC-32 (4 bytes), and the record in the format of
 //! postcard. The log ends at the first frame that is empty, incomplete or damaged. So a daemon that is killed
 //! in the middle of an append leaves a valid log.
@@ -34,8 +39,9 @@ pub struct Connection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptHandle {
     pub writes: bool,
-    /// The newest session of this node that had ended when it was opened. Only daemons up to version 0.4 keep a writable
-    /// handle beyond its session.
+    /// The newest session of this node that had ended before the open. A handle is from an ended session if a
+    /// later one has ended since. A handle that writes can be so only in the log of a daemon up to version
+    /// 0.4: later ones end the mount in that case.
     pub opened_after: SessionId,
 }
 
@@ -50,9 +56,9 @@ pub(super) enum LoggedPayload {
     },
 }
 
-/// A change that was acknowledged before it was committed. `op` is the change that was made, not the one that
-/// was requested (see [`result_of`]). So the next daemon only repeats it, and need not decide the request
-/// again on another state.
+/// A change that was acknowledged before it was committed. `op` and `reply` say what the change has done, not
+/// only what was requested (see [`result_of`]). So the next daemon only repeats it, and need not decide the
+/// request again on another state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedChange {
     /// The daemon numbers its changes from 1 on.
@@ -148,8 +154,8 @@ pub(super) enum Record {
 pub(super) const ANSWERED: u64 = 1 << 63;
 
 /// A prefix that version 0.7.0 writes before [`Record::Loss`] and [`Record::Cancelled`], in the same frame.
-/// By itself it has no effect, because no request has the number 0. A reader must skip it, and take the
-/// record behind it.
+/// By itself it says that the request with the number 0 has its reply. That has no effect, because no request
+/// has this number. A reader must skip it, and take the record behind it.
 const DISGUISE: Record = Record::Decided(ANSWERED, None);
 
 /// The bytes of a record in the log: length, checksum, contents.

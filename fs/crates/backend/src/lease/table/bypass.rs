@@ -1,9 +1,14 @@
 //! Lets the leader grant the leases of a silent node to others, without ending that node's session.
 //!
+//! A *lease* lets a node read an inode (shared) or change it (exclusive) without asking the cluster. It
+//! belongs to the node's *session*, its connection to the cluster, and the leader *recalls* it when another
+//! node needs it.
+//!
 //! A silent node answers no recall. Once its leases have expired, the leader *suspends* its session, so that
-//! it can commit nothing. If others wait for its leases, the leader then *bypasses* it: the table forgets the
-//! session's leases, and grants them without asking. The node may still return, with uncommitted changes
-//! under those leases. Whether it may go on depends on what others have done meanwhile.
+//! it can commit nothing. If others wait for its leases, or a new leader waits for its report of them, the
+//! leader then *bypasses* it: the table forgets the session's leases, and grants them without asking. The
+//! node may still return, with uncommitted changes under those leases. Whether it may go on depends on what
+//! others have done meanwhile.
 //!
 //! So the table keeps a record for each bypassed session, [`TakenLeases`], of all leases that others get.
 //! When the session returns and reports its leases, the leader compares the report with the record:
@@ -17,8 +22,10 @@
 //!
 //! # Invariants
 //!
-//! - A record never says too little. A set that is full stands for all leases.
-//! - No number of reads ends a session, because shared and exclusive leases fill separate sets.
+//! - A record never misses a lease that another session has got. Its two sets are bounded, so a full one
+//!   stands for all leases.
+//! - Shared and exclusive leases fill separate sets. So however much others read, the report is not refused
+//!   for it.
 //! - A record can outlive its leader: the next one asks for [`LeaseTable::taken_leases`], and continues the
 //!   record with [`LeaseTable::inherit`].
 
@@ -30,10 +37,11 @@ use super::LeaseTable;
 use crate::lease::{Lease, LeaseKey, LeaseMode, REQUEST_LEASES_MAX};
 
 /// A set with this many leases stands for all leases. Leaders of different releases send each other such
-/// sets, so a change of this number needs a feature level.
+/// sets, so all nodes must agree on this number: a change needs a new feature level of the cluster.
 const TAKEN_LEASES_MAX: usize = 65_536;
 
-/// The inodes and ranges whose leases other sessions have got since a session was bypassed.
+/// The inodes and ranges (of 4,096 neighbouring inodes) whose leases other sessions have got since a session
+/// was bypassed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TakenLeases {
     /// The keys that others may have read.
@@ -87,8 +95,9 @@ impl LeaseTable {
         self.awaited.remove(&session);
         self.remove_session(session);
 
-        // The session may have created a file in a range that another session holds, and not yet have claimed
-        // it. So all held ranges count as read.
+        // The session may have created a file in a range that another session holds, and not yet have told
+        // the leader. So all held ranges count as read, and are recalled when the session returns with such a
+        // file.
         let mode = LeaseMode::Shared;
         for &key in self.entries.keys().filter(|key| key.is_range()) {
             taken.note(Lease { key, mode });
@@ -163,7 +172,8 @@ impl LeaseTable {
     pub fn reclaim(&mut self, session: SessionId, keys: &BTreeSet<LeaseKey>) -> bool {
         self.sessions.entry(session).or_default();
         let missing = self.not_held(session, keys);
-        // The ids begin with 0 in each call, and `acquire` ignores an id that still waits.
+        // The caller repeats this call until it succeeds. The ids begin with 0 in each call, and `acquire`
+        // ignores an id that still waits, so the requests do not pile up.
         for (id, leases) in (0..).zip(missing.chunks(REQUEST_LEASES_MAX)) {
             if self.acquire(session, id, leases).is_err() {
                 return false;
@@ -189,7 +199,8 @@ impl LeaseTable {
     }
 
     /// The leases that a session has taken back from readers since [`LeaseTable::forget_reclaimed`]. Before
-    /// the leader resumes the session, it asks the other nodes whether they have only read these files.
+    /// the leader resumes the session, it asks the other nodes whether they have only read these files. A
+    /// shared lease does not prove that, because it also permits a shared lock and an open for writing.
     pub fn reclaimed(&self, session: SessionId) -> impl Iterator<Item = LeaseKey> {
         self.reclaimed.get(&session).into_iter().flatten().copied()
     }

@@ -1,9 +1,11 @@
 //! Checks the invariants of the leader's [`LeaseTable`]. The simulation and unit tests run this after changes
 //! of the table. A daemon never does, because a check visits all leases.
 //!
-//! The table stores each lease twice, under its key and in the list of its session. It stores each waiting
-//! request in the queue, under its session, and under each of its keys. Some rules say that these copies
-//! agree. The others say that no two nodes use conflicting leases, and that no request waits for ever.
+//! A *lease* lets a node's session read an inode (shared) or change it (exclusive), until the leader
+//! *recalls* it for another session. Its *key* names the inode. The table stores each lease twice, under its
+//! key and in the list of its session. It stores each waiting request in the queue, under its session, and
+//! under each of its keys. Some rules say that these copies agree. The others say that no two nodes use
+//! conflicting leases, and that no request waits for ever.
 //!
 //! Three terms occur in the rules:
 //!
@@ -145,8 +147,9 @@ impl LeaseTable {
         require(by_keys == wanted, REQUESTS, &self.entries)
     }
 
-    /// The table checks a waiting request again only when a conflicting lease or request ends. So a request
-    /// would wait for ever if it could be granted already, or if a holder in its way has got no recall.
+    /// The table checks a waiting request again only when a lease or a request of its keys changes, never by
+    /// a timer. So a request would wait for ever if it could be granted already, or if a holder in its way
+    /// has got no recall.
     fn check_progress(&self) -> Result<(), BrokenInvariant> {
         if !self.awaited.is_empty() {
             let granted = self.sessions.iter().find(|(_, session)| session.grants > 0);

@@ -1,6 +1,7 @@
-//! The leader's rules for range leases. One such lease covers the attributes of 4,096 inodes with consecutive
-//! numbers, but no file contents or directory entries. A node that stats many files, as in a backup, saves a
-//! request for each.
+//! The leader's rules for range leases. A *lease* lets a node's session read an inode (shared) or change it
+//! (exclusive) without asking the cluster, until the leader *recalls* it. A *range* is one lease that covers
+//! the attributes of 4,096 inodes with consecutive numbers, but no file contents or directory entries. A node
+//! that stats many files, as in a backup, saves a request for each.
 //!
 //! A range is always shared, and conflicts with another session's exclusive lease of any inode in it. It is
 //! only an optimisation, so it never makes a writer give way:
@@ -8,7 +9,8 @@
 //! - The table grants a range at once or never. Without an answer, the node requests the inodes one by one.
 //! - A request for an exclusive lease recalls the range around its inode, like any conflicting lease.
 //! - A session can also *create* an inode in the range of another, and has its exclusive lease without
-//!   asking. The table recalls the range as soon as the creator claims that lease.
+//!   asking. The table recalls the range as soon as the creator *claims* that lease, by telling the leader of
+//!   the new inode.
 //!
 //! In the last case, the two leases overlap for a moment. That is safe, because the holder of the range can
 //! find the new inode only through its directory. The creator claims the inode before it releases that
@@ -32,8 +34,9 @@ impl LeaseTable {
             return Err(Overrun::Range);
         }
 
-        // The table does not know the exclusive leases of a session whose report is awaited, or of a silent
-        // one that it has bypassed. Such a session may be changing a file in the range.
+        // The table does not know the exclusive leases of a session that has not yet reported them to this
+        // leader (`awaited`), or of a silent one whose leases it has dropped (`bypassed`). Such a session may
+        // be changing a file in the range.
         if !self.awaited.is_empty() || !self.bypassed.is_empty() || self.is_owned_elsewhere(session, range) {
             return Ok(());
         }
