@@ -1,7 +1,7 @@
 //! Describes a request of the kernel for the counters of load.
 //!
-//! Each handler builds a [`Call`]. It times the request, and at its end adds the time, the bytes and the
-//! syncs to the counters of the calling application and of the file. `bramble top` shows them.
+//! Most handlers of requests build a [`Call`]. It times the request, and at its end adds the time, the bytes
+//! and the syncs to the counters of the calling application and of the file. `bramble top` shows them.
 
 use bramble_posix::Vfs;
 use bramble_posix::load::{CallCounts, CallingApplication};

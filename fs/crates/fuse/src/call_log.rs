@@ -1,5 +1,5 @@
-//! Logs the calls that fail because of the cluster, or that wait for long, with their file and their
-//! application.
+//! Logs the calls that fail because of the cluster or for lack of space, or that wait for long, with their
+//! file and their application.
 //!
 //! The administrator needs these lines to explain an application's error. But one outage can fail thousands
 //! of calls, and a line for each would wear the device. So calls of the same kind, errno and file form one
@@ -80,6 +80,7 @@ impl CallLog {
             .entry(trouble)
             .and_modify(|count| *count += 1)
             .or_default();
+        // The count is that of the repeats, so only a new trouble has 0.
         (*count == 0).then_some(trouble)
     }
 

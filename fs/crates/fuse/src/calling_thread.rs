@@ -2,7 +2,7 @@
 //!
 //! FUSE sends little more than the thread's id, but some answers depend on the caller:
 //! - The kernel reports that a signal has arrived, but not which. Only some signals may end a request.
-//! - A close waits for a commit, but not for a process that was killed.
+//! - A close may wait for a commit, but not if its process was killed.
 //! - A request does not say which system call has caused it.
 //! - The counters and the log name the application and its container.
 //!

@@ -165,7 +165,7 @@ pub(super) fn is_execution(flags: i32) -> bool {
     flags & 0x20 != 0
 }
 
-/// The flags of [`fopen_flags`] for the reply to an open. Unless `file` says that the cached pages are
+/// The flags for the reply to an open, from [`fopen_flags`]. Unless `file` says that the cached pages are
 /// current, they also make the kernel drop those.
 pub(super) fn file_flags(flags: i32, file: &OpenedFile) -> FopenFlags {
     let flags = fopen_flags(flags);

@@ -1,8 +1,8 @@
 //! Reads from /proc which files a process has open.
 //!
 //! A lock request does not tell what else its process has open. The daemon needs that to know whether a
-//! lock's file is closed already (`kernel_locks.rs`), and whether a process only reads a database
-//! (`filesystem/locks.rs`).
+//! lock's file is closed already (`kernel_locks.rs`), and whether a process that waits for a database only
+//! reads it, and so should let a service go first (`filesystem/locks.rs`).
 //!
 //! This module reads only `/proc/PID/fdinfo`. A stat of `/proc/PID/fd/N` could send a request to the mount,
 //! and the daemon must never wait for its own mount.

@@ -1,4 +1,5 @@
-//! Finds two facts about file locks in /proc and fusectl, because the kernel reports them late or never.
+//! Finds two facts about file locks in /proc and in fusectl, the kernel's filesystem with the counters of
+//! FUSE connections, because the kernel reports them late or never.
 //!
 //! **A lock whose file is closed.** The lock of an open file, as from flock, ends with the request RELEASE.
 //! `close` does not wait for that request, and the kernel queues it behind mapped pages and read-ahead. So
@@ -7,7 +8,8 @@
 //! It only delays a request, for at most 5 seconds, and never ends a lock.
 //!
 //! **A lock of a directory.** The kernel grants flock on a directory by itself, without any request. A task
-//! finds these locks in `/proc/locks`, so that `status` can report them.
+//! finds these locks in `/proc/locks`, so that `status` can warn if applications on two nodes have locked the
+//! same directory.
 
 use std::fs;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -92,7 +94,7 @@ impl KernelLocks {
                 self.mount.counter("waiting"),
                 self.mount.counter("max_background"),
             ) {
-                // The only request is the caller's.
+                // The only unanswered request is the caller's, so no RELEASE is on the way.
                 (Some(..=1), _) => break,
                 _ if self.vfs.is_changing_locks(ino, blocker.owner) => None,
                 (Some(waiting), Some(limit)) => (waiting <= limit).then_some(SHORT_QUEUE_CHECKS_MAX),
@@ -106,7 +108,7 @@ impl KernelLocks {
             }
 
             // If the holder still has the file open, its lock is real. The search runs once for each lock
-            // owner.
+            // owner. If it fails, the lock counts as real too.
             if closed_owner.replace(blocker.owner) != Some(blocker.owner)
                 && spawn_blocking(move || has_open(blocker.pid, ino, thread))
                     .await

@@ -8,8 +8,9 @@
 //! quorum, continues as a tokio task, so that it delays no other request. Invalidations of the kernel's cache
 //! have threads of their own: see [`bramble_posix::Invalidations`].
 //!
-//! **The daemon never waits for its own mount**, or it could not end after a kill. So two helper processes
-//! make the calls that could wait: [`notify_process`] and [`replay_process`].
+//! **No thread of the daemon should wait in the kernel for its own mount**, or the daemon could not end after
+//! a kill. So two helper processes make the calls that could wait: [`notify_process`] and [`replay_process`].
+//! Only if the first one fails does the daemon tell the kernel to drop pages itself.
 //!
 //! # Reading order
 //! 1. `mount`: how the parts are put together.

@@ -24,7 +24,8 @@ use tokio::io::unix::AsyncFd;
 
 use super::calling_thread::CallingThread;
 
-/// Processes that are watched at the same time. The locks of others end with their open file.
+/// Processes that are watched at the same time. The fcntl locks of further ones end only with their open
+/// file, and their pid files get no lock.
 const PROCESSES_MAX: u64 = 16_384;
 /// Each watch needs a descriptor. They may take one in this many of the daemon's descriptors.
 const DESCRIPTOR_SHARE: u64 = 4;
@@ -107,6 +108,8 @@ impl LockProcesses {
                 self.vfs.unlock_pid_files(pid).await?;
             }
         }
+
+        // The removal holds the lock only briefly, so a caller that cannot be watched takes it as process 0.
         self.vfs
             .remove_pid_file(parent, self.watch_caller(thread).unwrap_or(0))
             .await

@@ -1,9 +1,10 @@
 //! Mounts the filesystem, continues the mount of an earlier daemon, and unmounts.
 //!
-//! A FUSE mount lives as long as any process has its connection to the kernel open. The daemon's supervisor
-//! keeps a copy of it, so the mount can outlive the daemon. [`mount`] makes a new connection, and writes what
-//! it has negotiated with the kernel into the *mount log*, which is memory that also outlives the daemon.
-//! [`continue_mount`] takes both over, and makes the kernel repeat all unanswered requests.
+//! A FUSE mount lives as long as any process has its connection to the kernel open. The daemon's supervisor,
+//! such as systemd, keeps a copy of it, so the mount can outlive the daemon. [`mount`] makes a new
+//! connection, and writes what it has negotiated with the kernel into the *mount log*, which is memory that
+//! also outlives the daemon. [`continue_mount`] takes both over, and makes the kernel repeat all unanswered
+//! requests.
 //!
 //! Both then start the same threads: those that invalidate the kernel's cache, the announcer that turns
 //! changes of other nodes into inotify events, and last those that read requests. Dropping the resulting
@@ -180,6 +181,8 @@ pub fn continue_mount(
         kernel_capabilities: InitFlags::from_bits_retain(connection.kernel_capabilities),
     };
     parts.vfs.invalidations().attach();
+    // The earlier daemon's helper process may still be in a call that only serves an inotify event. It must
+    // be known before its request is read, or that would really change a file.
     let replayers = Arc::new(ReplayCallers::with_earlier());
     let filesystem = parts.filesystem(path, &replayers);
 
@@ -315,8 +318,8 @@ impl MountHandle {
         self.replayers.end();
 
         let failed = |reason: String| MountError::Unmount(self.path.clone(), reason);
-        // Only in the first case has the connection ended, so that the session's threads can be joined. In
-        // the others they continue until this process ends, and the session must not be dropped: its unmount
+        // Only in the first arm has the connection ended, so that the session's threads can be joined. In the
+        // others they continue until this process ends, and the session must not be dropped: its unmount
         // would wait for applications for seconds, or unmount another filesystem.
         let outcome = match mount_point::unmount_unused(&self.path) {
             UnmountAttempt::Unmounted if mount_point::has_ended(&self.connection) => {

@@ -6,8 +6,9 @@
 //!
 //! A notification about a name or about pages can wait in the kernel, for a directory or a page that an
 //! application has locked. A thread of the daemon should not wait there, so these go through a helper
-//! process: see [`crate::notify_process`]. Without that process, the daemon drops pages itself, and reports
-//! that it cannot make the kernel forget names. The kernel may then cache names only briefly.
+//! process: see [`crate::notify_process`]. If that process fails to drop pages, the daemon does it itself.
+//! Without the process, the daemon also reports that it cannot make the kernel forget names. The kernel may
+//! then cache names only briefly.
 
 use std::io;
 use std::ops::Range;

@@ -6,8 +6,8 @@
 //! of the daemon waited there, a killed daemon would never end.
 //!
 //! Therefore the daemon starts its own binary again, with a copy of the FUSE connection. [`NotifyProcess`]
-//! sends each notification over a socket, and blocks until the answer. The process, in [`serve`], writes it
-//! to the kernel. Answers can come in any order, so each message has a number:
+//! sends each notification over a socket, and blocks until the answer. A kill ends that wait. The process, in
+//! [`serve`], writes it to the kernel. Answers can come in any order, so each message has a number:
 //! - request: the number (8 bytes), the length (4 bytes), and the notification;
 //! - answer: the number, and one byte that is 1 if the kernel has processed the notification.
 //!

@@ -6,7 +6,7 @@
 //! - The *waiter* waits for the next request, and then serves it. Usually it is the same thread each time. In
 //!   a long burst of requests, it polls briefly before it sleeps.
 //! - The *watcher* wakes every 4 ms while the mount is busy. If a request is there and no thread is the
-//!   waiter, it reads that request.
+//!   waiter, because the last one is still serving its request, the watcher reads the new one.
 //! - The other threads sleep until a watcher is needed.
 //!
 //! # Invariants
@@ -46,8 +46,8 @@ struct ReadersState {
 }
 
 impl Readers {
-    /// Calls `read` when it is this thread's turn. `may_poll` says that the last caller has its reply, so its
-    /// next request may follow at once.
+    /// Calls `read` when it is this thread's turn. `may_poll` says that the application behind the last
+    /// request has its reply, so its next request may follow at once.
     pub(super) fn receive<T>(
         &self,
         has_request: &dyn Fn() -> bool,

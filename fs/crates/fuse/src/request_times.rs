@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// monitoring system.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum CallKind {
-    /// Reads names or attributes.
+    /// Reads names or attributes. Listings, statfs and lseek count here, too.
     Lookup,
     /// Changes names or attributes.
     Change,

@@ -10,9 +10,10 @@
 //!
 //! The mount can outlive this daemon, and the kernel then repeats all unanswered requests to the next one.
 //! Two rules follow:
-//! - A request that fails only because this daemon ends gets no reply, so the next daemon serves it.
-//! - The *mount log*, which the next daemon reads, keeps the answer of a request's change until the kernel
-//!   has the reply. So a repeated request does not make its change twice.
+//! - A request that fails only because this daemon ends gets no reply, so the next daemon serves it. It gets
+//!   its error after all if the mount cannot be continued, or if this daemon still runs 20 seconds later.
+//! - The *mount log*, a record in memory that outlives the daemon, keeps the answer of a request's change
+//!   until the kernel has the reply. So a repeated request does not make its change twice.
 //!
 //! This module also limits the memory for the data of reads.
 
@@ -47,7 +48,7 @@ pub(super) enum InterruptPolicy {
     /// As `IfKilled`. Also notifies the request, which ends itself if it waits for a lock of another lock
     /// owner.
     Notify(CallingThread, Arc<Notify>),
-    /// Never: nobody sees the reply.
+    /// No signal ends the request, because no application waits for it.
     Never,
 }
 
@@ -89,7 +90,8 @@ impl Tasks {
     }
 
     /// Runs `work` for the request with the kernel's number `unique`. Replies through `answer`, or with the
-    /// error. `call` is `None` for a call of the daemon's own replaying process, which is never logged.
+    /// error. `call` is `None` for the calls that the daemon's own helper process makes for inotify, which
+    /// are never logged.
     pub(super) fn serve<R: Refuse, T: Send + 'static>(
         &self,
         unique: u64,
@@ -99,9 +101,11 @@ impl Tasks {
         work: impl Future<Output = Result<T, FsError>> + Send + 'static,
         answer: impl FnOnce(R, T) + Send + 'static,
     ) {
-        // Under leases, most requests complete at once on this thread. Two thread switches would cost more
-        // than the work.
+        // Most requests need no other node, and complete at once on this thread. Two thread switches would
+        // cost more than the work.
         let _context = self.runtime.enter();
+        // `for_request` tells the layers below the request's number, and adds to the outcome whether the
+        // mount log has recorded a change for it.
         let mut work = Box::pin(for_request(unique, work));
         let done = match work.as_mut().now_or_never() {
             Some((outcome, has_changed)) if !is_for_successor(&self.log, &outcome) => {

@@ -6,10 +6,12 @@
 //!
 //! So [`WriteQueue::accept`] takes each write whole and at once, and puts it into the first place that is
 //! free:
-//! 1. It is *active*: it has its turn, and the filesystem works on it. Small writes always are.
+//! 1. It is *active*: it has its turn, and the filesystem works on it. Small writes and the pages of a
+//!    mapping always are.
 //! 2. It waits for its turn in memory.
 //! 3. It waits in a temporary file without a name (it is *spilled*). The kernel writes such a file to its
-//!    device only if memory is short or the wait is long.
+//!    device only if memory is short or the wait is long. If the file cannot be written, the data stays in
+//!    memory beyond the limit.
 //!
 //! The request's task then waits for its turn in [`QueuedWrite::start`]. Each share of memory is a permit of
 //! a semaphore, so an interrupted write frees it by being dropped.
@@ -65,8 +67,8 @@ pub(super) enum WaitingData {
 }
 
 impl WriteQueue {
-    /// Copies the data of a request. Pages of a mapping need no turn: the kernel sends few at a time, and a
-    /// recall may wait for them.
+    /// Copies the data of a request. Pages of a mapping need no turn: the kernel sends few at a time, and
+    /// another node that wants the file may be waiting for them.
     pub(super) fn accept(&self, data: &[u8], from_mapping: bool) -> QueuedWrite {
         let copy = || Bytes::copy_from_slice(data);
         if from_mapping || data.len() <= SMALL_WRITE_BYTES_MAX {

@@ -1,16 +1,19 @@
 //! Answers the kernel's lookup, getattr and readdirplus requests, and decides how long it may cache each
 //! answer. `fuse` calls this for the requests of applications.
 //!
-//! **Caching.** The kernel uses a cached answer without asking, so the answer must rest on a lease, whose
-//! recall invalidates it. Each method takes a *stamp* before it reads the metadata, and afterwards asks the
-//! backend for a *permit*: the time for which the kernel may cache what was read since that stamp. Attributes
-//! reach the kernel only after it has dropped the file's stale pages ([`Vfs::for_kernel`]).
+//! **Caching.** The kernel uses a cached answer without asking, so the answer must rest on a *lease*: this
+//! node's permission to use the inode, which the leader recalls before another node may change it. The node
+//! invalidates the answer before it returns the lease. Each `answer_` method takes a *stamp* before it reads
+//! the metadata, and afterwards asks the backend for a *permit*: the time for which the kernel may cache the
+//! answer. That time is zero if the inode has changed since the stamp, or if its lease has arrived only since
+//! then. Attributes reach the kernel only after it has dropped the file's stale pages ([`Vfs::for_kernel`]).
 //!
 //! **Renames that race.** The kernel looks up both names before it renames. If they lead to one inode, it
 //! reports success and sends no request. Suppose that another node makes the same rename between the two
 //! lookups: both callers would succeed, although one must get ENOENT. So if the lookup of a renaming thread
 //! may have met such a race, the node answers ESTALE, and the kernel repeats the whole call once. If the race
-//! recurs in that second attempt, the node calls the target missing, which makes the kernel send the rename.
+//! recurs in that second attempt, another ESTALE would reach the application. So the node then answers that
+//! the target does not exist. That makes the kernel send the rename, which is decided on the true names.
 //! `path_walks.rs` follows these attempts for each thread.
 
 use std::time::Duration;
@@ -20,7 +23,7 @@ use bytes::Bytes;
 use raftstore::meta::{FileKind, Ino, Inode, Refusal};
 
 use super::listings::ListedAttributes;
-use super::path_walks::{AnsweredLookup, LookupOutcome};
+use super::path_walks::{AnsweredLookup, Attempt, LookupOutcome};
 use super::vfs::FoundName;
 use super::watches::parked_directory;
 use super::{DirEntry, FsError, Vfs};
@@ -30,7 +33,8 @@ const UNCACHED_TIME: Duration = Duration::from_millis(250);
 
 impl Vfs {
     /// Looks a name up for a calling thread. `None` if it does not exist. `is_renaming` says whether the
-    /// thread waits in a rename. It reads `/proc`, so only the few lookups that may have met a race await it.
+    /// thread waits in a rename. That future reads `/proc`, so only the few lookups that may have met a race
+    /// await it.
     pub async fn answer_lookup(
         &self,
         thread: u32,
@@ -39,7 +43,7 @@ impl Vfs {
         is_renaming: impl Future<Output = bool>,
     ) -> Result<(Option<Inode>, CachePermit), FsError> {
         self.replay.note_path_walk();
-        let (last, is_repeated) = self.walks.next_request(thread, Some((parent, &name)));
+        let (last, attempt) = self.walks.next_request(thread, Some((parent, &name)));
 
         // If the kernel had the name in its cache, it takes ESTALE or "missing" only as a reason to drop the
         // name, and asks again at once. That request must get the same answer.
@@ -63,9 +67,10 @@ impl Vfs {
         };
         let stamp = self.stamp();
         let Some(FoundName { inode, is_new }) = self.find_name(parent, &name).await? else {
-            // A replay for inotify can *park* a directory: the kernel then has it under a temporary name. A
-            // path walk that has found the directory just before asks for that name. After "missing", the
-            // kernel would drop the directory with the mounts below it.
+            // While the node makes an inotify event, it can *park* a directory: the kernel then has it under
+            // a temporary name (`watches/moves.rs`). A path walk that has found the directory just before
+            // asks for that name. After "missing", the kernel would drop the directory with the mounts below
+            // it.
             if let Some(parked) =
                 parked_directory(&self.backend.reader(), &name)?.filter(|parked| parked.parent == parent)
             {
@@ -80,21 +85,22 @@ impl Vfs {
 
         // Two signs of a rename that another node has just made. Either this thread's previous lookup found
         // the same inode under a name that it no longer has (`has_moved`). Or this node has learned of the
-        // name only now (`is_new`). That counts in a first attempt, in which the kernel may have taken the
-        // old name from its cache, without a lookup.
+        // name only now (`is_new`). The second sign counts only in a first attempt, in which the kernel may
+        // have taken the old name from its cache, so that there is no previous lookup to compare.
         let has_moved = last.is_some_and(|last| {
             last.outcome == LookupOutcome::Found(inode.ino)
                 && !last.is_of(parent, &name)
                 && self.lookup_local(last.parent, &last.name).ok().flatten() != Some(inode.ino)
         });
-        if (has_moved || (is_new && !is_repeated)) && is_renaming.await {
-            if is_repeated {
+        if (has_moved || (is_new && attempt == Attempt::First)) && is_renaming.await {
+            if attempt == Attempt::Second {
                 note(LookupOutcome::Hidden);
                 return Ok((None, CachePermit::none()));
             }
 
-            // Make the second attempt begin with a request for the directory's attributes. That request tells
-            // it apart from the kernel's immediate repeat of this lookup, which is handled above.
+            // The kernel may ask for this name again at once, and must then get ESTALE again (see above), but
+            // not in the second attempt. To tell the two apart, make the kernel forget the directory's
+            // attributes: the second attempt then begins with a request for them.
             *self.uncached_until.lock() = self.clock.monotonic() + UNCACHED_TIME;
             self.forget(vec![KernelEntry::Attributes(parent)]).await;
             note(LookupOutcome::Refused);
@@ -185,6 +191,7 @@ impl Vfs {
         }
 
         self.invalidations().wait_delivered(ino).await;
+        // The reply to a call that is made for inotify may be on its way with an older size.
         self.replay.wait_for_size(ino).await;
         inode
     }
@@ -192,11 +199,12 @@ impl Vfs {
     /// A request of this thread has failed. After ESTALE, the kernel begins the second attempt of the call.
     pub fn note_failure(&self, thread: u32, error: &FsError) {
         if matches!(error, FsError::Refused(Refusal::Stale)) {
-            self.walks.begin_repeat(thread);
+            self.walks.begin_second_attempt(thread);
         }
     }
 
-    /// The thread's call has found all its names.
+    /// The thread's call has found all its names. `fuse` knows that when the rename itself arrives, or when
+    /// an open has succeeded.
     pub fn end_path_walk(&self, thread: u32) {
         self.walks.end(thread);
     }

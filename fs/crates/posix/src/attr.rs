@@ -1,6 +1,6 @@
-//! setattr: chmod, chown, utimes and truncate. One op makes the change. This file adds what the op cannot do
-//! itself: it checks for free space and running binaries, removes file capabilities, and notes the space that
-//! a truncation frees.
+//! setattr: chmod, chown, utimes and truncate. An *op*, which is a change of the replicated metadata, sets
+//! the attributes. This file adds what the op cannot do itself: it checks for free space and running
+//! binaries, removes file capabilities, and notes the space that a truncation frees.
 
 use bramble_backend::ReadSet;
 use raftstore::meta::{AttrChange, FILE_BYTES_MAX, FileKind, Ino, Inode, Op, Refusal};
@@ -26,8 +26,9 @@ impl Vfs {
         }
 
         let session = self.call_session();
-        // Write changed mapped pages back first, or their write-back would replace the new mtime. That is not
-        // possible in a truncation, during which the kernel holds write-backs up.
+        // Make the kernel write back the pages that a mapping has changed, or their later write-back would
+        // replace the new mtime. That is not possible in a truncation, during which the kernel holds
+        // write-backs up.
         if change.mtime.is_some() && change.size.is_none() {
             self.collect_changed_pages(ino).await;
         }
@@ -38,7 +39,7 @@ impl Vfs {
         if changes_owner || change.size.is_some() {
             self.refresh(ReadSet::whole(&[ino])).await?;
             let inode = present(&self.backend.reader(), ino)?;
-            // truncate(2) needs no open, which would have made this check.
+            // ETXTBSY if another node runs the file. With a handle, the open has checked that already.
             if change.size.is_some() && handle.is_none() {
                 self.check_not_running(&inode).await?;
             }
@@ -46,7 +47,8 @@ impl Vfs {
             change.kill_suid_sgid |= changes_owner && inode.kind != FileKind::Directory;
             earlier_size = inode.size;
             cut_bytes = change.size.map_or(0, |size| cut_bytes_max(&inode, size));
-            // A truncation that frees space is allowed even when the journals are nearly full.
+            // A truncation that frees space is allowed even when the journals, which hold the Raft log, are
+            // nearly full.
             if cut_bytes == 0 {
                 self.check_journal_space().await?;
             }
@@ -59,6 +61,8 @@ impl Vfs {
             .submit_in_for_inode(session, Op::SetAttr { ino, change })
             .await?;
 
+        // statfs will wait for the freed space, and on a full cluster the file may regain its length, up to a
+        // limit (`free_space.rs`).
         self.removals.note_truncation(ino, cut_bytes);
         self.repay_truncation(ino, earlier_size, cut_bytes);
         Ok(inode)

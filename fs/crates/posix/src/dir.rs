@@ -31,7 +31,8 @@ pub struct DirEntry {
 }
 
 impl Vfs {
-    /// Returns up to `entries_max` entries after `cookie` (0: from the start). Returns none at the end.
+    /// Returns up to `entries_max` entries after `cookie` (0: from the start), but at least one besides `.`
+    /// and `..`. Returns none at the end.
     pub async fn read_dir(
         &self,
         ino: Ino,
@@ -39,6 +40,7 @@ impl Vfs {
         cookie: u64,
         entries_max: usize,
     ) -> Result<Vec<DirEntry>, FsError> {
+        // Wait until this node's copy of the directory is current.
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
         let dir = directory(&reader, ino)?;
@@ -63,15 +65,18 @@ impl Vfs {
             }
         }
 
+        // The stored names have cookies from `FIRST_COOKIE` on, above those of `.` and `..`.
         let after = cookie.max(FIRST_COOKIE - 1);
+        // A page has room for at least one stored name, however small `entries_max` is.
         let len_max = entries_max.max(entries.len() + 1);
-        // Read one entry more than fits. The root can hide the name of the snapshots' directory, and a page
-        // with only that name would be empty, which ends the listing.
+        // Read one entry more than fits. One name can be hidden from listings: `.snapshots` in the root. A
+        // page with only that name would be empty, which ends the listing.
         let items = reader.list(ino, after, len_max - entries.len() + 1)?.into_iter();
         for item in items.take_while(|item| item.entry.cookie < first_new_cookie) {
             if entries.len() == len_max || reader.is_hidden(ino, &item.name)? {
                 continue;
             }
+            // The backend can then request the leases of the following entries ahead.
             self.backend.note_entry(ino, item.entry);
             entries.push(DirEntry {
                 name: item.name,

@@ -1,4 +1,5 @@
-//! Why a request failed, and the errno for it. Errnos are chosen only here.
+//! Why a request failed, and the errno for it. The layers below know no errnos. `fuse` chooses its own only
+//! for the requests that it answers by itself.
 
 use bramble_backend::BackendError;
 use raftstore::kv::KvError;
@@ -19,10 +20,12 @@ pub enum FsError {
     /// EDEADLK: the caller would wait for its own lock.
     #[error("waiting for this lock would be a deadlock")]
     Deadlock,
-    /// ENOLCK: this node's lock table is full, or the journals are.
+    /// ENOLCK: this node's lock table is full, or the journals, which hold the Raft log, are too full for an
+    /// exclusive lock.
     #[error("this node has too many lock owners")]
     NoLocks,
-    /// EIO: other nodes may have changed the same files since the call began.
+    /// EIO: the node has lost its session, and with it its leases and locks. So other nodes may have changed
+    /// the same files since the call began.
     #[error("this node has lost its session during the call")]
     SessionLost,
     /// ENOSPC, EDQUOT, or EIO: a change was lost after it was acknowledged.
@@ -40,7 +43,8 @@ pub enum FsError {
     /// ENXIO: there is no data (or no hole) at or after this offset.
     #[error("no such data or hole at or after the offset")]
     BeyondEnd,
-    /// ERANGE: the caller's buffer is too small for the value.
+    /// ERANGE: the caller's buffer is too small for the value, or the name of an extended attribute is too
+    /// long.
     #[error("the buffer is too small")]
     BufferTooSmall,
     /// EIO: this operation cannot have such a reply. This is a bug.
@@ -119,6 +123,7 @@ fn backend_errno(error: &BackendError) -> i32 {
     match error {
         BackendError::NoSpace => libc::ENOSPC,
         BackendError::Meta(MetaError::Refused(refusal)) => refusal_errno(*refusal),
+        // The change needs more work than one log entry may take.
         BackendError::Meta(MetaError::TooCostly) => libc::EFBIG,
         BackendError::Meta(_)
         | BackendError::ChunkGone(_)

@@ -2,8 +2,10 @@
 //! the writers on its own node.
 //!
 //! When the kernel opens an ELF file to run it, the node takes a shared lock of the kind `Execution` on it,
-//! which conflicts with no flock or fcntl lock. This *mark* ends with the handle or the session. An open for
-//! writing and a truncation fail if they find the mark of another session.
+//! which conflicts with no flock or fcntl lock. Locks are replicated, so all nodes see this *mark*. It ends
+//! with the open file's handle, or with the node's *session*, its connection to the cluster. An open for
+//! writing and a truncation fail if they find the mark of another session. Scripts get no mark, and neither
+//! does a binary that starts while no lock can be taken (ENOLCK).
 
 use std::time::Duration;
 
@@ -43,8 +45,9 @@ impl Vfs {
 
     /// ETXTBSY if another node runs the file.
     pub(super) async fn check_not_running(&self, inode: &Inode) -> Result<(), FsError> {
-        // The search for marks recalls all leases of the file. Only executable ELF files can have marks, so
-        // spare the others, such as the many data files with the mode 777.
+        // The search for marks makes all other nodes return their leases of the file, which is slow. Only
+        // executable ELF files can have marks, so spare the others, such as the many data files with the mode
+        // 777. A file that cannot be read counts as a binary.
         let is_data = async || {
             self.read(inode.ino, 0, 4)
                 .await
@@ -65,7 +68,7 @@ impl Vfs {
                 return Ok(());
             };
 
-            // If that node is silent, the end of its session removes the mark.
+            // If that node does not answer any more, end its session, which removes the mark.
             self.backend.end_if_silent(runner.session).await?;
             tokio::time::sleep(BUSY_CHECK_INTERVAL).await;
         }

@@ -2,15 +2,17 @@
 //!
 //! A file is a list of extents. Each refers to bytes of an immutable chunk, or stands for allocated zeros,
 //! and the gaps between them are holes. Writes of this node that are not committed yet (*unflushed* bytes)
-//! lie on top. The backend orders the ops of this file after those writes.
+//! lie on top. An *op* is a change of the replicated metadata. The backend orders a file's ops after its
+//! unflushed writes.
 //!
 //! - fallocate first reserves free space for the holes that it fills.
 //! - lseek reads only extents, so it commits the file's unflushed bytes first.
 //! - copy_file_range reads and writes a small range, which needs no commit. For a larger one, an op makes the
 //!   target's extents refer to the source's chunks, so no bytes are copied.
 //!
-//! Each change takes the node's session before its first wait, and fails if that session ends meanwhile:
-//! other nodes may have changed the file by then.
+//! fallocate and copy_file_range note the node's *session*, on which its leases and locks rest, before their
+//! first wait. Their change of the bytes fails if that session ends meanwhile: other nodes may have changed
+//! the file by then.
 
 use bramble_backend::{ReadSet, SyncWhat, uncovered_ranges};
 use bytes::Bytes;
@@ -71,7 +73,8 @@ impl Vfs {
             self.drop_privileges(&inode, caller).await
         };
         let changed = change.await;
-        // Also after an error, because the op may have been applied in part.
+        // Make the kernel forget the cached attributes. Do so also after an error, because the op may have
+        // been applied in part.
         self.expire_attributes(ino);
         changed
     }
@@ -97,7 +100,7 @@ impl Vfs {
 
         let block_of = |at: u64| at - at % HOLE_BLOCK_BYTES;
         if !self.backend.unflushed(ino, block_of(offset), size).is_empty() {
-            // Only extents show holes, so the pending bytes must be committed first.
+            // Only extents show holes, so the unflushed bytes must be committed first.
             self.backend.sync(SyncWhat::Inode(ino)).await?;
         }
         if offset >= size {
@@ -165,7 +168,8 @@ impl Vfs {
         let original = present(&self.backend.reader(), source_ino)?;
         let is_from_snapshot = self.snapshot_of(&original)?.is_some();
         if is_from_snapshot {
-            // Lets the names that this copy creates next use the devices' reserve, if the cluster is full.
+            // Rescuing files from a snapshot must work on a full cluster. So the files that this node creates
+            // next may use the devices' reserve (`free_space.rs`).
             self.note_rescue();
         }
 
@@ -176,7 +180,8 @@ impl Vfs {
         // Copy a small range with a read and a write, unless one of the following needs shared chunks.
         if let Ok(left_bytes) = u32::try_from(left_bytes)
             && left_bytes <= self.limits.small_copy_bytes_max
-            // A copy out of a snapshot must fit on a full cluster, and shared chunks take no space.
+            // A copy out of a snapshot must fit on a full cluster, so it must share chunks, which takes no
+            // space.
             && !is_from_snapshot
             // With O_SYNC, the copy must be durable when it returns. A write would return before its commit.
             && !self.locks.may_have_synchronous_writer(target_ino)
@@ -227,6 +232,7 @@ impl Vfs {
                     }
                 }
                 Ok(other) => return Err(FsError::unexpected(&other)),
+                // Report a short copy, as `write` does after a partial failure.
                 Err(_) if done > 0 => break,
                 Err(error) => return Err(error),
             }

@@ -5,20 +5,21 @@
 //! at the same time.
 //!
 //! **Method.** The node keeps its last measurement in a [`SpaceAccount`], and subtracts each write that it
-//! admits. A measurement admits changes for a second, but only a new one refuses them. Before a refusal, the
-//! call tries what could still make it fit: it commits this node's changes, which may shrink when they are
-//! stored; it waits for this node's removals, and for new reports; and it asks the [`SpaceReclaimer`] to
-//! remove expiring snapshots. statfs *offers* the bytes that only such snapshots hold, in addition to the
-//! *free* ones.
+//! admits. A change that fits into a measurement of the last second is admitted at once. Otherwise the node
+//! measures again, so an old figure never causes ENOSPC. Before a refusal, the call tries what could still
+//! make it fit: it commits this node's changes, which may shrink when they are stored; it waits for this
+//! node's removals, and for new reports; and it asks the [`SpaceReclaimer`] to remove *expiring* snapshots,
+//! which are those that may go early when a write needs their space. statfs *offers* the bytes that only such
+//! snapshots hold, in addition to the *free* ones.
 //!
 //! Three kinds of calls have rules of their own:
 //!
-//! - Bytes that a file has allocated and not written are *reserved*. They take no space on the devices, but
-//!   only writes into their range may use that much.
-//! - The devices keep a *reserve* that statfs never shows. On a full cluster, overwrites and small or just
-//!   truncated files *borrow* from it, with limits on their growth and rate. So databases go on, and
-//!   applications can still save their settings. When the reserve is nearly exhausted too, only the calls
-//!   that free space succeed.
+//! - Bytes that a file has allocated with fallocate, and not written, are a *reservation*. They take no space
+//!   on the devices, but only writes into their range may use that much.
+//! - Apart from reservations, the devices keep a *reserve* that statfs never shows. On a full cluster,
+//!   overwrites and small or just truncated files *borrow* from it, with limits on their growth and rate. So
+//!   databases go on, and applications can still save their settings. When the reserve is nearly exhausted
+//!   too, the journals, which hold the Raft log, take only the changes that free space.
 //! - A *rescue* is a copy out of a snapshot. It shares the snapshot's chunks and needs space only for names,
 //!   so it may use the reserve as well.
 
@@ -39,8 +40,8 @@ use tokio::time::{Instant, timeout_at};
 use super::removals::RemovalWait;
 use super::{FileSystemSpace, FsError, Vfs};
 
-/// The space that a new name or attribute asks for. Its real size on the devices depends on the metadata
-/// engine, so it only requires that any space is left.
+/// The space that a new name asks for, and the least for an extended attribute. Its real size on the devices
+/// depends on the metadata engine, so it only requires that any space is left.
 pub(super) const ENTRY_BYTES: u64 = 1;
 /// On a full cluster, a file can grow to this length, plus the length that it had before a recent truncation.
 const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
@@ -48,9 +49,10 @@ const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
 const TRUNCATED_FILES_MAX: usize = 256;
 /// The files of a node can grow by this much on a full cluster.
 const BORROWED_BYTES_MAX: u64 = 4 << 20;
-/// The rate of borrowed writes. Overwritten bytes take space until the cleaner has freed them, and the
-/// devices report that seconds later. At this rate, three nodes do not meanwhile use up the part of the
-/// reserve that the merger needs to move payloads into chunks.
+/// The rate of borrowed writes. Overwritten bytes take space until the cleaner, which collects the devices'
+/// garbage, has freed them, and the devices report that seconds later. At this rate, three nodes do not
+/// meanwhile use up the part of the reserve that the leader needs to move the data of small writes from the
+/// journals into chunks.
 const BORROWED_BYTES_PER_S: u64 = 512 << 10;
 /// What a new name or attribute borrows at least.
 const BORROWED_ENTRY_BYTES: u64 = 4096;
@@ -102,7 +104,8 @@ pub(super) struct SpaceAccount {
     devices: ClusterSpace,
     /// Allocated and unwritten bytes for which space is kept free.
     reserved_bytes: u64,
-    /// As `reserved_bytes`, with the files of unfinished copies and of removed volumes.
+    /// All allocated and unwritten bytes: also those of unfinished copies and of removed volumes, for which
+    /// no space is kept. It only serves to notice new reservations.
     unwritten_bytes: u64,
     /// The total of all [`PendingReservation`]s.
     pending_bytes: u64,
@@ -119,18 +122,18 @@ pub(super) struct SpaceAccount {
 
 impl SpaceAccount {
     /// The bytes that are promised to allocations, committed or not.
-    fn claimed_bytes(&self) -> u64 {
+    fn promised_bytes(&self) -> u64 {
         self.reserved_bytes.saturating_add(self.pending_bytes)
     }
 
     /// The bytes that fit without the removal of a snapshot.
     fn free_bytes(&self) -> u64 {
-        self.devices.free_bytes(self.claimed_bytes())
+        self.devices.free_bytes(self.promised_bytes())
     }
 
     /// What statfs shows: the free bytes, and those that only expiring snapshots hold.
     fn offered_bytes(&self) -> u64 {
-        self.devices.offered_bytes(self.claimed_bytes())
+        self.devices.offered_bytes(self.promised_bytes())
     }
 
     /// Whether the journals still take changes, and `fits` accepts this one. `fits` may count it.
@@ -138,7 +141,9 @@ impl SpaceAccount {
         self.devices.takes_changes && fits(self)
     }
 
-    /// Counts a write of `len` bytes if it fits. `reserved` of them go into allocated ranges.
+    /// Counts a write of `len` bytes if it fits. `reserved` of them go into allocated ranges. Those need no
+    /// free space, but the devices must really have room for all `len` bytes, unless [`OVERDRAFT_PERCENT`]
+    /// allows the write.
     fn take(&mut self, len: u64, reserved: u64) -> bool {
         let may_overdraw = self.reserved_bytes <= self.devices.capacity_bytes / 100 * OVERDRAFT_PERCENT;
         let unreserved = len.saturating_sub(reserved);
@@ -151,14 +156,16 @@ impl SpaceAccount {
     }
 
     /// Whether a new name may use the reserve, as overwrites do, because it may belong to a copy out of a
-    /// snapshot. Such a copy must work on a full cluster. Before its first bytes, the sign for it is that
-    /// expiring snapshots hold space. Later the shared bytes count as used, and the sign is a recent copy.
+    /// snapshot. Such a copy must work on a full cluster, but a new name does not say what it is for. So two
+    /// signs count. Before the copy's first bytes, the sign is that expiring snapshots hold space. Once the
+    /// new files share those bytes, that sign can vanish, so a recent copy counts as well.
     fn takes_rescued_names(&self, now: Moment) -> bool {
         let is_rescuing = self.rescued_at.is_some_and(|at| now.since(at) < RESCUE_PAUSE_MAX);
         self.devices.takes_overwrites && (is_rescuing || self.offered_bytes() > self.free_bytes())
     }
 
-    /// Counts a change of `len` bytes if the reserve takes it. It makes its file larger by `growth_bytes`.
+    /// Counts a change of `len` bytes if the reserve takes it. `growth_bytes` is how much larger the change
+    /// makes its file.
     fn borrow(&mut self, len: u64, growth_bytes: u64) -> bool {
         let fits = self.devices.takes_small_files && self.borrowed_bytes + growth_bytes <= BORROWED_BYTES_MAX;
         if fits {
@@ -211,6 +218,7 @@ pub(super) struct PendingReservation<'a> {
 
 impl Drop for PendingReservation<'_> {
     fn drop(&mut self) {
+        // In this order, the bytes are never missed: if they have committed, the next call measures again.
         self.vfs.notice_reservations();
         self.vfs.space.lock().pending_bytes -= self.bytes;
     }
@@ -243,6 +251,8 @@ impl Vfs {
         let mut available = space.offered_bytes();
         let mut inodes_free = INODES_TOTAL.saturating_sub(usage.inodes);
 
+        // A *project* is a directory tree whose use is counted and limited, such as a volume. A limit of 0
+        // means none.
         let inode = reader.inode(ino)?.filter(|inode| inode.project != NO_PROJECT);
         let project = match inode {
             Some(inode) => reader.project(inode.project)?,
@@ -283,12 +293,13 @@ impl Vfs {
         })
     }
 
-    /// Bytes that applications can still write. Waits until a leader has reported the devices.
+    /// Bytes that applications can still write. These are the offered bytes, so they include those of
+    /// expiring snapshots. Waits until a leader has reported the devices.
     pub async fn free_bytes(&self) -> Result<u64, FsError> {
         Ok(self.measure_space().await?.offered_bytes())
     }
 
-    /// The part of [`Vfs::free_bytes`] for which no snapshot has to go.
+    /// The part of [`Vfs::free_bytes`] that is free without the removal of a snapshot.
     pub async fn bytes_beside_snapshots(&self) -> Result<u64, FsError> {
         Ok(self.measure_space().await?.free_bytes())
     }
@@ -298,8 +309,8 @@ impl Vfs {
         Ok(self.backend.space().await?.overwrite_limit_bytes_per_s)
     }
 
-    /// ENOSPC unless a new name or attribute of `len` bytes fits. The rest of the devices is a
-    /// reserve for the journal and the engine, and for removing files.
+    /// ENOSPC unless a new name or extended attribute of `len` bytes fits: into the free space, as part of a
+    /// rescue, or by borrowing.
     pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {
         self.admit(len, |space| {
             len <= space.free_bytes()
@@ -413,6 +424,7 @@ impl Vfs {
         ino: Ino,
         Range { mut start, end }: Range<u64>,
     ) -> Result<AllocatedBytes, FsError> {
+        // The empty range asks for no bytes, only for the offset of an uncommitted truncation.
         let end = self.backend.unflushed(ino, end, end).committed_end(end);
         let mut bytes = AllocatedBytes::default();
         loop {
@@ -458,7 +470,7 @@ impl Vfs {
         let deadline = Instant::now() + SPACE_WAIT_MAX;
         while !self.admits_after_waits(&fits).await? {
             let space = *self.space.lock();
-            let lacking_bytes = space.devices.lacking_bytes(space.claimed_bytes(), needed_bytes);
+            let lacking_bytes = space.devices.lacking_bytes(space.promised_bytes(), needed_bytes);
             if self.free_up_space(lacking_bytes, deadline).await {
                 continue;
             }
@@ -484,7 +496,8 @@ impl Vfs {
         answer == Ok(true) && Instant::now() < deadline
     }
 
-    /// The number of the snapshot that has this file.
+    /// The number of the snapshot that has this file. Either the inode's number encodes it, or the snapshot
+    /// is a copy of the tree, and so a project of its own.
     pub(super) fn snapshot_of(&self, inode: &Inode) -> Result<Option<ProjectId>, FsError> {
         if inode.project == NO_PROJECT {
             return Ok(None);
@@ -524,7 +537,8 @@ impl Vfs {
                 return Ok(true);
             }
 
-            // Would it fit without this node's uncommitted bytes? They count with their raw size.
+            // Would it fit without this node's uncommitted bytes? They count with their uncompressed size.
+            // `measured` is a copy, so this test counts nothing in the account.
             measured.devices.uncommitted_bytes = 0;
             if measured.admits(&fits) {
                 // Only storing these bytes shows how much they shrink.
@@ -546,6 +560,8 @@ impl Vfs {
     async fn measure_space(&self) -> Result<SpaceAccount, FsError> {
         let devices = self.backend.space().await?;
         let reader = self.backend.reader();
+        // The reader's "reserved" bytes are all unwritten ones. Its "claimed" bytes are the part for which
+        // space must stay free.
         let unwritten_bytes = reader.reserved_bytes()?;
         let reserved_bytes = reader.claimed_bytes()?;
 
@@ -563,8 +579,8 @@ impl Vfs {
             space.borrowed_bytes = 0;
             space.refused_at_bytes = None;
         }
-        // Deleting a file that an expiring snapshot holds raises only the offered bytes, and not the free
-        // ones.
+        // Space has also appeared if the offered bytes have grown since the last ENOSPC. Deleting a file that
+        // an expiring snapshot holds raises only those, and not the free ones.
         let offered_bytes = space.offered_bytes();
         space
             .refused_at_bytes

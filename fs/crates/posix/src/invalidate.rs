@@ -9,14 +9,15 @@
 //!
 //! **Invariants.**
 //!
-//! - An inode is marked before the bytes of its page are read. So a later change always finds the mark.
-//! - Only the threads of `fuse` notify the kernel, never the thread that applies log entries or the task of a
-//!   request. The kernel's `invalidate_inode_pages2_range` waits for locked pages and writes changed ones
-//!   back, and both need further requests.
+//! - An inode is marked before the bytes of its page are read, and loses the mark only when its whole file is
+//!   queued. So a later change misses no cached page.
+//! - Only those threads of `fuse` tell the kernel to drop pages, never the thread that applies log entries or
+//!   the task of a request. The kernel's `invalidate_inode_pages2_range` waits for locked pages and writes
+//!   changed ones back, and both need further requests.
 //! - For the same reason, a request for which the kernel has locked a page never waits for
 //!   [`Invalidations::wait_delivered`].
-//! - Only inodes with cached pages are invalidated, because an invalidation also makes the kernel discard the
-//!   attributes in replies that are on their way (`fuse_reverse_inval_inode`).
+//! - Only marked inodes are queued, because an invalidation also makes the kernel discard the attributes in
+//!   replies that are on their way (`fuse_reverse_inval_inode`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -26,7 +27,7 @@ use raftstore::meta::Ino;
 use tokio::sync::watch;
 
 const WHOLE_FILE: Range<u64> = 0..u64::MAX;
-/// After this many writes during which the kernel has read no page of the file, it drops the whole file, and
+/// After this many writes during which the kernel has read no page of the file, the whole file is queued, and
 /// the mark ends. Otherwise one `cat` would cost each later write a notification.
 const UNREAD_RANGES_MAX: u32 = 256;
 
@@ -42,8 +43,8 @@ struct CachedInodes {
     /// False before the kernel is attached and after it is detached. Then no thread takes inodes from the
     /// queue.
     attached: bool,
-    /// Inodes of which the kernel may have cached pages. Each has the number of its queued ranges since its
-    /// newest page.
+    /// Inodes of which the kernel may have cached pages. Each has the number of ranges that were queued for
+    /// it since the kernel last read one of its pages.
     cached: HashMap<Ino, u32>,
     /// Inodes to invalidate.
     pending: BTreeMap<Ino, DuePages>,

@@ -9,10 +9,10 @@
 //! for a mere cached name. So the node requests an *eviction*: the process that replays calls for inotify
 //! (`watches/`) walks the orphan's cached path, and the kernel drops the name that has become wrong. The
 //! leader's next question then finds the inode gone, unless something really uses it. If that process cannot
-//! run, as without root, only open files count, and the log says so.
+//! run, as without root, only open files count as used, and the daemon logs a warning.
 //!
-//! **Invariant.** Once this node has called an orphan unused, it refuses to open it, because the leader may
-//! free it at any moment.
+//! **Invariant.** Once this node has reported an orphan as unused, it refuses to open it, because the leader
+//! may free it at any moment. It remembers that for the last few thousand orphans ([`REMEMBERED_MAX`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,8 +43,8 @@ pub(super) struct KernelOrphans {
     /// Set while the replaying process cannot make calls on the mount. A cached name would then keep a
     /// removed file's space, so only open files count as used.
     pub(super) cannot_evict: AtomicBool,
-    /// The inodes that this node has called unused, in a newer and an older generation. The cluster may be
-    /// about to free them.
+    /// The inodes that this node has reported as unused, in a newer and an older set. A full newer set
+    /// replaces the older one. The cluster may be about to free them.
     unused: Mutex<[BTreeSet<Ino>; 2]>,
     /// How often the leader has asked for each inode that only the kernel keeps.
     questions: Mutex<BTreeMap<Ino, u32>>,
@@ -68,6 +68,7 @@ impl Vfs {
         };
         used.retain(|ino| self.is_used(*ino));
 
+        // An orphan that only the kernel keeps may be a mere cached name. Try to evict it, ever more seldom.
         for ino in used.iter().filter(|ino| !self.open.is_open(**ino)) {
             let mut questions = self.orphans.questions.lock();
             if questions.len() >= REMEMBERED_MAX {
@@ -115,8 +116,8 @@ impl Vfs {
         false
     }
 
-    /// Whether the kernel has the orphan, and this node has not called it unused. The leader then has not
-    /// begun to free it, and will not while the caller's open is registered.
+    /// Whether the kernel has the orphan, and this node has not reported it as unused. The leader then has
+    /// not begun to free it, and will not while the caller's open is registered.
     pub(super) fn is_kept_for_kernel(&self, ino: Ino) -> bool {
         self.kernel_has(ino)
             && !self

@@ -3,8 +3,9 @@
 //!
 //! [`Vfs`] is the filesystem of one node, with one method for each kind of request. The methods take plain
 //! values, and return inodes, bytes or an [`FsError`], which has an errno. Below it lies a `Backend`, which
-//! owns the leases and the commits. [`Invalidations`] queues the pages that the kernel must drop, and the
-//! [`Announcer`] turns the changes of other nodes into inotify events.
+//! commits changes through Raft, and owns the *leases*: this node's permissions to use an inode without
+//! asking the others. [`Invalidations`] queues the pages that the kernel must drop, and the [`Announcer`]
+//! turns the changes of other nodes into inotify events.
 //!
 //! Most files add the methods of one subject to [`Vfs`]. Read them in this order:
 //!

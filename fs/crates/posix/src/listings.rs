@@ -3,10 +3,12 @@
 //! The kernel keeps no listing, and takes the attributes of the entries with each page (READDIRPLUS). So a
 //! walk through a tree renews the kernel's cached names by the directory, and not one by one.
 //!
-//! But attributes need a lease, and a plain `ls` must take none from a node that writes the files. So at
-//! first, a page brings only the attributes for which this node has a lease already. If the listing thread
-//! looks up a name in the directory between two pages, as `ls -l` does, it evidently wants attributes. The
-//! following pages then ask for the missing leases.
+//! But current attributes need the file's *lease*, this node's permission to use it, and a node that writes
+//! the file must commit before it gives that up. A plain `ls` must not cause this. So at first, a page brings
+//! only the attributes for which this node has a lease already. If the listing thread looks up a name in the
+//! directory between two pages, as `ls -l` does, it evidently wants attributes. The following pages then ask
+//! for the missing leases. Without such a lookup, the late pages of a large directory bring no attributes at
+//! all.
 //!
 //! A *cookie* is the position of a name in its directory. New names get higher cookies.
 
@@ -31,7 +33,8 @@ pub(super) enum ListedAttributes {
 
 #[derive(Debug)]
 struct Listing {
-    /// The directory's next cookie when the listing began. It leaves out the names from there on.
+    /// The directory's next cookie when the listing began. The listing leaves out the names from there on, so
+    /// that it ends even if an application keeps creating names.
     end: u64,
     /// The entries that the kernel has received.
     entries: usize,
@@ -51,6 +54,7 @@ impl Listings {
     pub(super) fn read(&self, directory: &Inode, handle: u64, cookie: u64) -> u64 {
         let mut listings = self.0.lock();
         let key = (directory.ino, handle);
+        // The listing begins, or begins again after `rewinddir`.
         if cookie == 0 {
             listings.remove(&key);
         }
@@ -89,6 +93,7 @@ impl Listings {
         }
     }
 
+    /// A thread has looked a name up in `directory`. Its listings of that directory now want attributes.
     pub(super) fn note_lookup(&self, thread: u32, directory: Ino) {
         for (_, listing) in self.0.lock().range_mut((directory, 0)..=(directory, u64::MAX)) {
             listing.has_lookups |= listing.thread == Some(thread);

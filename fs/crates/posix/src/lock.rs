@@ -1,12 +1,14 @@
 //! fcntl, open-file-description and flock locks across nodes: taking, waiting and releasing.
 //!
-//! Locks are replicated state. A lock or an unlock is an op, and `apply` either grants a lock or returns the
-//! conflicting one, the *blocker*. A lock belongs to its node's session, and ends with it. If the blocker's
-//! node is silent, the request ends that session and tries again.
+//! Locks are replicated state. A lock or an unlock is *proposed* to the backend as a change of that state,
+//! and the state machine either grants a lock or returns the conflicting one, the *blocker*. A lock belongs
+//! to its node's *session*, which is the node's connection to the cluster, and ends with it. If the blocker's
+//! node is *silent*, which means that it does not answer, the request ends that session and tries again.
 //!
 //! Waiting is local. A waiter tries again when a lock of its file is freed, and also at a fixed interval.
-//! EDEADLK is found only for cycles among the fcntl waiters of this node. `lock_table.rs` has the waiters and
-//! the lock owners.
+//! EDEADLK is found only for cycles among the fcntl waiters of this node. A *lock owner* is a process or an
+//! open file, as POSIX defines it. `lock_table.rs` has the waiters, and the *holders*: one entry for each
+//! lock owner and file.
 //!
 //! **Invariants.**
 //!
@@ -104,7 +106,7 @@ impl Vfs {
         // Propose the lock only if it may be granted. Otherwise, applications that poll for a lock would fill
         // the log.
         if self.known_blocker(request)?.is_some()
-            && let Some(blocker) = self.present_blocker(request).await?
+            && let Some(blocker) = self.current_blocker(request).await?
         {
             return Ok(Some(blocker));
         }
@@ -112,7 +114,8 @@ impl Vfs {
     }
 
     /// A lock that blocks `request` in this node's state, which may be old. `None` for the conversion of a
-    /// flock: as on Linux, its refusal gives up the old lock, and only `apply` does both in one step.
+    /// flock: as on Linux, its refusal gives up the old lock, and only the state machine does both in one
+    /// step.
     fn known_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         let locks = self.backend.reader().file_locks(request.ino)?;
         let lock = self.lock_of(request);
@@ -121,7 +124,7 @@ impl Vfs {
     }
 
     /// The lock that blocks `request` now, on any node.
-    async fn present_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
+    async fn current_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         self.refresh(ReadSet::whole(&[request.ino])).await?;
         let lock = self.lock_of(request);
         let blocker = self.conflicting(request.ino, &lock)?;
@@ -166,7 +169,8 @@ impl Vfs {
                 biased;
                 () = &mut interrupted => return Err(FsError::Interrupted),
                 () = wake => {}
-                // All waiters poll together, so the holder's node loses its lease only once.
+                // All waiters poll at the same moment, so that the blocker's node must give up the file's
+                // lease only once for all of them.
                 () = task::next_round(poll) => {}
             }
         }
@@ -177,7 +181,7 @@ impl Vfs {
         loop {
             let blocker = match self.known_blocker(request)? {
                 Some(held) if held.owner.session == self.backend.session() => Some(held),
-                // Propose even if a lock of another node is known to block it. That tells the holder's node
+                // Propose even if a lock of another node is known to block it. That tells the blocker's node
                 // that somebody waits, so it commits its release at once.
                 _ => self.propose_lock(request).await?,
             };
@@ -219,7 +223,7 @@ impl Vfs {
     pub async fn get_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         loop {
             let blocker = match self.shared_memory_blocker(request).await? {
-                None => self.present_blocker(request).await?,
+                None => self.current_blocker(request).await?,
                 blocker => blocker,
             };
             match blocker {
@@ -323,8 +327,8 @@ impl Vfs {
     /// Proposes the lock. Returns the conflicting lock if there is one. If this future is dropped, a lock
     /// that is granted later is released again.
     async fn propose_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        // The locks of an exclusive volume and of a `postmaster.pid` skip the check for space. Removing files
-        // needs them, and that must work on full devices.
+        // The locks that the node takes for itself, of an exclusive volume and of a `postmaster.pid`, skip
+        // the check for space. Removing files needs them, and that must work on full devices.
         if request.exclusive && ![VOLUME_HANDLE, PID_FILE_HANDLE].contains(&request.handle) {
             self.check_lock_space().await?;
         }
@@ -346,8 +350,9 @@ impl Vfs {
         // The proposal goes on if this future is dropped.
         match task::outlive_caller(proposal.run()).await? {
             LockOutcome::Granted(grant) => {
-                // Two nodes can pass the check for a database's shared memory above at the same time. Each
-                // check makes the other node commit its locks, so the later node sees the earlier lock here.
+                // A database with shared memory may be used on one node only (`shared_memory.rs`). Two nodes
+                // can pass that check above at the same time. Each check makes the other node commit its
+                // locks, so the later node sees the earlier lock here.
                 let blocker = self.shared_memory_blocker(request).await?;
                 match blocker {
                     None => grant.keep(),
@@ -385,8 +390,9 @@ impl Vfs {
         request.lock(self.backend.session())
     }
 
-    /// The name of the lock owner's node, for a warning. `None` also if the metadata cannot be read, for
-    /// which `status` has its own warning.
+    /// The name of the lock owner's node, for a warning. A temporary node, which stands in for one whose
+    /// device has failed, goes by that node's name. `None` also if the metadata cannot be read, for which
+    /// `status` has its own warning.
     pub(super) fn node_name_of(&self, owner: LockOwner) -> Option<String> {
         let reader = self.backend.reader();
         let id = reader.session(owner.session).ok()??.node;
@@ -418,7 +424,7 @@ struct LockProposal {
 
 impl LockProposal {
     /// Repeats the proposal until the cluster has decided. If the session ends meanwhile, its locks end too.
-    /// Then the lock is proposed under the next session, unless the mount is fenced.
+    /// Then the lock is proposed under the next session, unless the loss of the session has ended the mount.
     async fn run(self) -> Result<LockOutcome, FsError> {
         let ino = self.request.ino;
         loop {
@@ -489,7 +495,8 @@ impl LockProposal {
 }
 
 /// A lock that was just granted, and the lock owner's earlier locks. If the caller is gone, the earlier locks
-/// are restored, still in the holder's turn. So a repeated request cannot lose the lock that it gets.
+/// are restored, still in the holder's turn. So if the application repeats its request, that comes after the
+/// restoration, which cannot take its new lock away.
 struct Grant {
     /// The proposal with its turn, the new lock, and the earlier locks. `None` once the grant is settled.
     given: Option<(LockProposal, Lock, Vec<Lock>)>,

@@ -5,8 +5,12 @@
 //! `/proc/locks`, and publishes each lock that it finds as a *mark* in the replicated lock table. It then
 //! compares its locks with the marks of other nodes, and `status` shows a conflict that lasts.
 //!
-//! A mark is always a shared lock, so the cluster never refuses it, and it ends with its session. Its token
-//! says whether the application's lock is exclusive.
+//! A mark is always a shared lock, so no other mark blocks it. It ends with its node's session, as when the
+//! node dies. Its *token*, the number that otherwise names a lock's owner, is 1 if the application's lock is
+//! exclusive, and 0 if not.
+//!
+//! The task works in *rounds* of two seconds. It only considers directories that stay open for a whole round,
+//! so brief locks go unnoticed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

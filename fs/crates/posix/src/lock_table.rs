@@ -1,20 +1,24 @@
 //! What this node knows about its lock owners, its waiters for locks, and its open handles. The locks
 //! themselves are replicated state, which `lock.rs` changes. This table has three jobs:
 //!
-//! - It lists the *holders*: the lock owners that may have locks on a file. So the close of a file without
-//!   locks proposes nothing. Each holder has a mutex, its *turn*, that keeps its requests in order.
+//! - It lists the *holders*: the lock owners (processes or open files) that may have locks on a file. So the
+//!   close of a file without locks needs no change of the replicated state. Each holder has a mutex, its
+//!   *turn*, that keeps its requests in order.
 //! - It lists the waiters of each inode, wakes them, and finds cycles among them for EDEADLK. Only a held
 //!   lock blocks a request, never another waiter.
-//! - It *fences* the mount, which ends it, if the node's session ends while an application has a lock or can
-//!   write. Other nodes may use those files by then. Handles and holders are under one mutex with the last
-//!   ended session, so each is registered either before that end or after it.
+//! - It *fences* the mount, which ends it, if the node loses its *session* while an application has a lock or
+//!   can write, or while the node has locked an exclusive volume. The session is the node's connection to the
+//!   cluster, and all its locks end with it, so other nodes may use those files by then. Handles and holders
+//!   are under one mutex with the last ended session, so each is registered either before that end or after
+//!   it.
 //!
 //! **Invariants.**
 //!
 //! - A holder stays in the table while it may have a lock or has a request in progress. The table may list
 //!   too many holders, but never too few.
-//! - The mount log, which outlives the daemon, has each open handle, and has each holder before its lock is
-//!   proposed. So the next daemon can release every lock.
+//! - The *mount log* is a record in memory that outlives the daemon, so that the next one can continue the
+//!   mount. It has each open handle, and has each holder before its lock is requested from the cluster. So
+//!   the next daemon can release every lock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
@@ -249,7 +253,7 @@ impl LockTable {
             .is_some_and(|held| inner.is_reader(holder, held.handle))
     }
 
-    /// Counts the handles of an inode, up to two.
+    /// Counts the open handles of an inode, but stops at two.
     pub(super) fn handles_of(&self, ino: Ino) -> usize {
         self.lock().open.of_inode(ino).take(2).count()
     }
@@ -265,7 +269,7 @@ impl LockTable {
             writes: open.writes,
             opened_after: inner.last_ended_session,
         };
-        self.log_mark(ino, handle, open.reported);
+        self.log_reported_losses(ino, handle, open.reported);
         self.log.opened(ino, handle, kept);
         inner.open.insert(ino, handle, open);
     }
@@ -285,6 +289,7 @@ impl LockTable {
                 handle: *handle,
                 logged_handle: *handle,
                 session: earlier.session,
+                // Unknown: a descriptor may have been closed under the earlier daemon.
                 saw_close: true,
                 users: 0,
                 turn: Arc::default(),
@@ -323,7 +328,8 @@ impl LockTable {
         }
     }
 
-    /// An fsync through `handle` has reported all losses up to `upto`.
+    /// An fsync through `handle` has reported all losses up to `upto`. A *loss* is a change that the node
+    /// acknowledged and could not commit. Losses are numbered.
     pub(super) fn set_reported(&self, ino: Ino, handle: Option<u64>, upto: LossMark) {
         let mut inner = self.lock();
         if let Some(handle) = handle
@@ -338,12 +344,13 @@ impl LockTable {
                     ..open
                 },
             );
-            self.log_mark(ino, handle, upto);
+            self.log_reported_losses(ino, handle, upto);
         }
     }
 
-    /// Records in the mount log up to which lost change the handle need not report. 0 is the default there.
-    fn log_mark(&self, ino: Ino, handle: u64, LossMark(upto): LossMark) {
+    /// Records in the mount log that the handle need not report the losses up to this number. A handle
+    /// without a record has 0.
+    fn log_reported_losses(&self, ino: Ino, handle: u64, LossMark(upto): LossMark) {
         if upto > 0 {
             self.log.loss(LossRecord::Mark { ino, handle, upto });
         }
@@ -383,8 +390,8 @@ impl LockTable {
         for (holder, held) in held {
             let is_relied_on = held.is_of_application(holder) || held.handle == VOLUME_HANDLE;
             if held.session.take_if(|under| *under <= session).is_some() && is_relied_on {
-                // A volume's lock fences too, but is not listed as lost: an application that only has the
-                // volume's directory open is no holder of that lock.
+                // A volume's lock fences too. But `lost` lists only the files that applications have locked,
+                // and an application that has the volume's directory open has not locked it.
                 if held.is_of_application(holder) {
                     lost.insert(holder.ino);
                 }

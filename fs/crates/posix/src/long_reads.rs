@@ -1,8 +1,10 @@
 //! Knows which files applications are reading from start to end.
 //!
-//! When another node wants the lease of such a file, the backend asks for the reader's idle time, and keeps
-//! the lease for a moment while the reader is busy. A read counts if it is large, and ends before the end of
-//! its file, so that more reads will probably follow.
+//! A node may read a file only while it has the file's *lease*, and must return that when another node wants
+//! to write. The reader would then have to ask for it again at once. So the backend asks this table for the
+//! reader's idle time, and keeps the lease for a moment while the reader is busy. This affects only speed, so
+//! the table may forget files. A read counts if it is large, and ends before the end of its file, so that
+//! more reads will probably follow.
 
 use std::time::Duration;
 

@@ -10,7 +10,11 @@
 //! is written back before it is dropped, so this table keeps the old bytes that the kernel may have read:
 //! those of page reads since the previous `write` began, and those of page reads during this one. While the
 //! `write` is in progress, a write-back stores only the bytes that differ from these old ones, because only
-//! they can come from the mapping.
+//! those can be changes that were made through the mapping.
+//!
+//! **Limits.** If the mapping stores the very value that a byte had before, that store is not seen, and the
+//! byte of the `write` stays. The two were concurrent, so that order is valid. And one `write` keeps the
+//! bytes of at most [`OLD_MAX`] reads.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -40,7 +44,8 @@ struct ActiveWrite {
 
 #[derive(Debug, Default)]
 struct MappedPagesState {
-    /// For each file, the first to the last byte that the kernel has read since a `write` began.
+    /// For each file, the first to the last byte that the kernel has read since the file's last `write`
+    /// began.
     read: HashMap<Ino, Range<u64>>,
     writes: Vec<ActiveWrite>,
     next_id: u64,
@@ -85,6 +90,8 @@ impl MappedPages {
         let mut state = self.lock();
         state.next_id += 1;
         let id = state.next_id;
+        // The record of reads begins anew. The kernel drops the pages of the next `write` before it sends
+        // that, so only later reads can matter to it.
         let stale_range = state.read.remove(&ino).and_then(|read| overlap(&read, &range));
         state.writes.push(ActiveWrite {
             id,

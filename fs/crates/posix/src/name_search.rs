@@ -1,7 +1,8 @@
 //! Finds the name or the path of an inode, for warnings and for the rules that depend on a file's name.
 //!
 //! The metadata has no index from inodes to names, and only directories know their parent. So a search reads
-//! directories, up to a limit of entries. It takes no lease, and its result may be out of date.
+//! directories, up to a limit of entries. It reads this node's copy of the metadata without waiting for other
+//! nodes, so its result may be out of date.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -43,8 +44,9 @@ impl NameSearch {
         }
     }
 
-    /// Searches the directories of the file's project, such as its volume, from the top down. For a file in
-    /// no project, it searches the directories that are in none.
+    /// Searches the directories of the file's *project* from the top down. A project is a directory tree
+    /// whose use is counted, such as a volume. For a file in no project, it searches the directories that are
+    /// in none.
     pub(super) async fn in_project(&mut self, file: &Inode) -> Result<SearchedName, KvError> {
         let root = self
             .reader
@@ -74,6 +76,7 @@ impl NameSearch {
     pub(super) async fn path(&mut self, mut directory: Ino, name: &[u8]) -> Result<String, KvError> {
         let mut path = format!("/{}", String::from_utf8_lossy(name));
         while directory != ROOT_INO {
+            // A directory that is gone gets the parent 0. That has no entries, so the path ends with `...`.
             let parent = self.reader.inode(directory)?.map_or(0, |inode| inode.parent);
             let SearchedName::Found { name, .. } = self.in_directory(parent, directory, drop).await? else {
                 return Ok(format!("...{path}"));
@@ -135,8 +138,8 @@ impl Vfs {
 
         let found = tokio::time::timeout(DESCRIPTION_TIME_MAX, async {
             // The device may hang. So the search runs on a blocking thread, never on that of the tasks, and
-            // keeps the turn until it ends, even after the timeout. A hanging device then costs one thread at
-            // most.
+            // keeps the mutex `description_turn` until it ends, even after the timeout. A hanging device then
+            // costs one thread at most.
             let turn = self.description_turn.clone().lock_owned().await;
             let search = tokio::task::spawn_blocking(|| (futures::executor::block_on(path), turn));
             search.await.ok()?.0

@@ -1,8 +1,9 @@
 //! Creating, linking, renaming and removing names.
 //!
-//! Each call is one op, and the state machine checks the rules that depend on the tree, such as EEXIST and
-//! ENOTEMPTY. This file checks only lengths and free space. Removals need no space, so they work on a full
-//! cluster.
+//! Each call *submits* one *op*, a change of the replicated metadata. The state machine that applies the op
+//! checks the rules that depend on the tree, such as EEXIST and ENOTEMPTY, in the same atomic step. This file
+//! checks only lengths and free space. A new name needs free space, and a rename only room in the journal,
+//! which holds the Raft log. Removals check neither, so they work on a full cluster.
 
 use raftstore::meta::{FileKind, Ino, Inode, NewInode, Op, Refusal, RenameMode, SYMLINK_BYTES_MAX};
 
@@ -69,6 +70,7 @@ impl Vfs {
         check_name_length(name)?;
         check_name_length(new_name)?;
 
+        // The rename fails if the node loses its session, and so its locks, while the check waits.
         let session = self.call_session();
         self.check_journal_space().await?;
         let op = Op::Rename {
@@ -80,7 +82,7 @@ impl Vfs {
         };
         self.submit_in_for_nothing(session, op).await?;
 
-        // Later calls on the file count for the top directory of its new parent.
+        // For `bramble top`: later calls on the file count for the top directory of its new parent.
         if new_parent != parent
             && let Ok(Some(moved)) = self.backend.reader().lookup(new_parent, new_name)
         {

@@ -2,10 +2,12 @@
 //!
 //! An open can race with the removal of its file on another node, after which the leader frees the inode
 //! unless some node uses it. So an open first registers itself (`open_inodes.rs`), and only then checks that
-//! the inode is still there. It fails with ESTALE otherwise, and the kernel looks the name up again.
+//! the inode is still there. If it is gone or may be freed, the open fails with ESTALE, and the kernel looks
+//! the name up again. A creation learns its inode only from the reply, and registers it then.
 //!
-//! `release` comes after the last descriptor of a handle is closed. `sync.rs` has the close of each
-//! descriptor, which can wait and report errors.
+//! An open returns a *handle*, the number by which the kernel names the open file. `release` comes after the
+//! last descriptor of a handle is closed. `sync.rs` has the close of each descriptor, which can wait and
+//! report errors.
 //!
 //! If a daemon dies, the kernel repeats its unanswered requests for the next one. So a repeated open first
 //! closes the handle of its first attempt, and a repeated release does no harm.
@@ -37,16 +39,20 @@ impl Vfs {
         let opening = self.open.begin_open(ino);
 
         let writes = flags.write || flags.truncate;
+        // This waits if another node that writes the file has just come back after a silence: the caller may
+        // be that writer's successor, and the two must not run together.
         self.backend.announce_open(ino, writes).await;
         let inode = self.still_there(&opening, ino).await?;
         if writes && inode.kind == FileKind::Regular {
             self.check_writable(&inode)?;
             self.check_not_running(&inode).await?;
         }
+        // A snapshot that an application reads is not removed to make space.
         self.keep_snapshot(self.snapshot_of(&inode)?).await;
 
         let earlier_size_bytes = inode.size;
         let inode = self.truncate_if_asked(inode, flags).await?;
+        // The application must not read pages that an earlier change has made stale.
         self.invalidations().wait_delivered(ino).await;
 
         let handle = self.handle_number();
@@ -58,7 +64,7 @@ impl Vfs {
         opening.succeed();
 
         // If this daemon has given the kernel no page of the file, any cached pages come from an earlier
-        // daemon. No lease covers them, so the kernel must drop them.
+        // daemon. Nothing has kept them current since, so the kernel must drop them.
         let is_known = self.invalidations().is_cached(ino);
         Ok(OpenedFile {
             handle,
@@ -170,7 +176,8 @@ impl Vfs {
             .open_handle(ino, Some(handle))
             .is_some_and(|open| open.writes)
         {
-            // Only now is it certain that no descriptor remains, so this is no repeated close.
+            // A *repeated* close is that of a further descriptor of a handle, which may still be written. Now
+            // no descriptor remains, so this close counts in full.
             let close = FileClose {
                 is_repeated: false,
                 ..self.locks.note_close(ino, handle)
@@ -245,11 +252,11 @@ impl Vfs {
         }
     }
 
-    /// Returns the inode. ESTALE if it has no name and this node did not keep it: it may be freed at any
-    /// moment.
+    /// Returns the inode. ESTALE if it has no name, unless this node has it open already or keeps it for the
+    /// kernel (`kernel_inodes.rs`). The leader may free any other such inode at any moment.
     async fn still_there(&self, opening: &Opening, ino: Ino) -> Result<Inode, FsError> {
         // The root can be opened without a majority. That shows no stale entries, because each page of a
-        // listing waits for a lease itself.
+        // listing waits until the directory is current.
         self.refresh_or_keep_root(ReadSet::whole(&[ino])).await?;
         let inode = present(&self.backend.reader(), ino)?;
         if inode.nlink == 0 && !opening.was_open && !self.is_kept_for_kernel(ino) {
@@ -258,7 +265,8 @@ impl Vfs {
         Ok(inode)
     }
 
-    /// EROFS for files in a snapshot.
+    /// EROFS for files in a snapshot, in an unfinished copy, or in a removed tree. The file's *project*, the
+    /// directory tree in which its space is counted, says which it is.
     fn check_writable(&self, inode: &Inode) -> Result<(), FsError> {
         if inode.project == NO_PROJECT {
             return Ok(());

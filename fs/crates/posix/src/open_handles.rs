@@ -11,11 +11,12 @@ use std::sync::Arc;
 use bramble_backend::{FileClose, LossMark};
 use raftstore::meta::Ino;
 
-/// Handles from here on are derived from the number of the kernel's request. Lower ones come from a counter,
-/// which daemons of older releases use for all handles.
+/// Handles from here on are derived from the number of the kernel's request. Lower ones come from a counter:
+/// for opens that the daemon makes itself, and for all opens under older releases.
 pub(super) const FIRST_REQUEST_HANDLE: u64 = 1 << 56;
 
-/// The handle that a request opens. It stays the same if the kernel repeats the request for the next daemon.
+/// The handle that a request opens. If the daemon dies before it answers, the kernel repeats the request for
+/// the next daemon. That one computes the same handle, and so can close the first attempt.
 pub(super) fn handle_of_request(request: u64) -> u64 {
     // If a daemon of an older release continues the mount, it counts on from the highest open handle. The
     // gaps leave room for its handles.
@@ -28,12 +29,13 @@ pub(super) struct OpenHandle {
     pub(super) writes: bool,
     /// It may have O_SYNC or O_DSYNC. The kernel repeats these flags with each write, but not with a copy.
     pub(super) may_be_synchronous: bool,
-    /// An fsync through it has reported the losses up to this mark, or need not report them.
+    /// Losses are numbered. An fsync through this handle has reported those up to this number, or need not
+    /// report them.
     pub(super) reported: LossMark,
     /// The losses before it was opened. Its close does not report them.
     pub(super) earlier_losses: LossMark,
-    /// See [`bramble_backend::FileClose::earlier_size_bytes`]. It is 0 for a reader, so that readers share
-    /// their values.
+    /// The file's size before the open: see [`bramble_backend::FileClose::earlier_size_bytes`]. It is 0 for a
+    /// reader, so that the handles of readers are equal and can share their memory.
     pub(super) earlier_size_bytes: u64,
     /// One of its descriptors has been closed after a write.
     pub(super) was_closed: bool,

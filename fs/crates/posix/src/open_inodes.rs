@@ -3,11 +3,14 @@
 //!
 //! After an unlink was applied, the leader asks every node ([`super::Vfs::used_among`]), and frees the inodes
 //! that no node reports. There is no race: an open is registered *before* it checks the inode. Either the
-//! leader's question sees the registration, or the open sees the node's answer and fails with ESTALE.
+//! leader's question sees the registration, or the open finds that this node has reported the inode as unused
+//! (`kernel_inodes.rs`), and fails with ESTALE.
 //!
-//! A creation cannot register its inode, whose number it learns only from the reply. But inode numbers only
-//! grow. So while a creation is in progress, each inode that is newer than all known at its beginning counts
-//! as open.
+//! A creation cannot register its inode, whose number it learns only from the reply. But the cluster hands
+//! inode numbers out in rising order. So while a creation is in progress, each inode with a higher number
+//! than all that this node had seen at its beginning counts as open. This does not cover a lower number from
+//! a range that the node has reserved earlier. Such an inode is created in this node's memory, and is
+//! registered right after the reply.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -40,13 +43,12 @@ pub struct OpenInodes {
 }
 
 impl OpenInodes {
-    /// Returns the inodes that must not be freed, because this node has them open. May return too many, never
-    /// too few.
+    /// Returns the inodes that must not be freed, because this node has them open. It may return too many,
+    /// because of the creations in progress.
     #[must_use]
     pub fn open_among(&self, inodes: &[Ino]) -> Vec<Ino> {
         let inner = self.lock();
-        // A new inode has a higher number than all that were known when its creation began: numbers are never
-        // reused.
+        // The lowest bound of all creations in progress covers the others too.
         let created_above = inner.creating.keys().next().copied();
         let is_open = |ino: &Ino| {
             inner.inodes.contains_key(ino) || created_above.is_some_and(|newest_then| *ino > newest_then)

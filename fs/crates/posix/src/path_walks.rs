@@ -2,9 +2,21 @@
 //! to one system call. FUSE does not say so.
 //!
 //! The kernel splits a rename into lookups of both names and the rename itself, and another node can change
-//! the names in between. `answers.rs` detects that by comparing a lookup with the thread's previous one, and
-//! answers ESTALE. The kernel then repeats the call once, and looks all its names up again. A second ESTALE
-//! would reach the application, so this table also knows whether a thread is in that *second attempt*.
+//! the names in between. If both lookups then find the same inode, the kernel reports success without sending
+//! the rename. `answers.rs` detects that when a lookup finds the same inode as the thread's previous one,
+//! whose name is gone by now. It answers ESTALE. The kernel then makes a *second attempt* of the call, in
+//! which it looks all names up again, and it makes no third. So this table keeps two facts for each thread:
+//! its previous lookup, and whether it is in a second attempt. A thread makes one call at a time, so its id
+//! is enough as a key.
+//!
+//! A second attempt begins with [`PathWalks::begin_second_attempt`]. It ends when the call's rename or open
+//! shows that all names are found ([`PathWalks::end`]), after a missing name, or after a timeout.
+//!
+//! **The kernel asks twice for a cached name.** If it checks a name from its cache and gets an error or
+//! "missing", it only drops the name, and looks it up afresh within the same attempt.
+//!
+//! The table is bounded. If it forgets a thread too early, that thread counts as in its first attempt, so
+//! another race could give its application ESTALE. Nothing here changes a file.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,17 +28,25 @@ use tokio::time::Instant;
 
 /// Threads that are remembered. Those with the latest requests stay.
 const THREADS_MAX: u64 = 2048;
-/// The kernel does not report the end of a call. A second attempt counts as ended after this time.
-const REPEAT_TIME_MAX: Duration = Duration::from_secs(10);
+/// Many calls end without a request that says so. So a second attempt counts as ended after this time.
+const SECOND_ATTEMPT_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LookupOutcome {
     Found(Ino),
     Missing,
-    /// The node answered ESTALE, so that the kernel repeats a rename.
+    /// The node answered ESTALE, so that the kernel makes a second attempt of a rename.
     Refused,
-    /// The node called the target of a rename missing, so that the kernel sends the rename.
+    /// In a second attempt, the node answered "missing" for the target of a rename, although it exists. The
+    /// kernel then sends the rename, which is decided on the true names.
     Hidden,
+}
+
+/// Which attempt of its system call a thread is in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Attempt {
+    First,
+    Second,
 }
 
 #[derive(Debug, Clone)]
@@ -47,7 +67,7 @@ struct PathWalk {
     /// Set if the thread's last request for a name or for attributes was a lookup.
     last: Option<AnsweredLookup>,
     /// When the second attempt of its call began.
-    repeated: Option<Instant>,
+    second_attempt_began: Option<Instant>,
     /// Value of [`PathWalkTable::uses`] at its last request.
     used: u64,
 }
@@ -55,6 +75,7 @@ struct PathWalk {
 #[derive(Default)]
 struct PathWalkTable {
     threads: HashMap<u32, PathWalk>,
+    /// Counts the accesses to the table. It serves as a clock, to find the threads that were idle longest.
     uses: u64,
 }
 
@@ -78,42 +99,43 @@ pub(super) struct PathWalks(Mutex<PathWalkTable>);
 
 impl PathWalks {
     /// The thread asks for `name`, or for attributes if that is `None`. Returns its previous request if that
-    /// was a lookup, and whether its call is in the second attempt.
+    /// was a lookup, and the attempt that its call is in.
     pub(super) fn next_request(
         &self,
         thread: u32,
         name: Option<(Ino, &[u8])>,
-    ) -> (Option<AnsweredLookup>, bool) {
+    ) -> (Option<AnsweredLookup>, Attempt) {
         let mut table = self.0.lock();
         let walk = table.of(thread);
         let last = walk.last.take();
 
-        // A missing name ends the path walk, and so the second attempt. But if the kernel had that name in
-        // its cache, it asks for it twice within the same walk.
+        // A missing name ends the path walk, and so the second attempt. The exception is a request for the
+        // same name: that is the kernel asking twice for a cached name.
         if let Some(last) = &last
             && last.outcome == LookupOutcome::Missing
             && !name.is_some_and(|(parent, name)| last.is_of(parent, name))
         {
-            walk.repeated = None;
+            walk.second_attempt_began = None;
         }
 
-        let is_repeated = walk
-            .repeated
-            .is_some_and(|began| began.elapsed() < REPEAT_TIME_MAX);
-        (last, is_repeated)
+        let attempt = match walk.second_attempt_began {
+            Some(began) if began.elapsed() < SECOND_ATTEMPT_TIME_MAX => Attempt::Second,
+            _ => Attempt::First,
+        };
+        (last, attempt)
     }
 
     pub(super) fn answered(&self, thread: u32, lookup: AnsweredLookup) {
         self.0.lock().of(thread).last = Some(lookup);
     }
 
-    /// The thread gets ESTALE, so its second attempt begins. A refused lookup stays on record, because the
-    /// kernel may first ask for the same name again.
-    pub(super) fn begin_repeat(&self, thread: u32) {
+    /// The thread gets ESTALE, so its second attempt begins. The lookups of the first attempt are forgotten,
+    /// except for a refused one: if the kernel asks twice for that name, both answers must be ESTALE.
+    pub(super) fn begin_second_attempt(&self, thread: u32) {
         let mut table = self.0.lock();
         let walk = table.of(thread);
         walk.last.take_if(|last| last.outcome != LookupOutcome::Refused);
-        walk.repeated = Some(Instant::now());
+        walk.second_attempt_began = Some(Instant::now());
     }
 
     /// The thread's call has found all its names.

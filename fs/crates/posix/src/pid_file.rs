@@ -2,8 +2,10 @@
 //!
 //! A server creates `postmaster.pid` with O_EXCL. A second server on another node or in another container
 //! cannot see the process that the file names, so it takes the file for stale and removes it. If that removal
-//! fails, the second server ends before it has changed anything (`CreateLockFile`). So the node holds a lock
-//! of the file for its creator, until that process ends, and each removal needs this lock.
+//! fails, the second server ends before it has changed anything (`CreateLockFile`). So the node holds a
+//! cluster-wide lock of the file for its creator, until that process ends, and each unlink of that name needs
+//! this lock. If the creator's node dies, the lock ends with that node's session, and the stale file can be
+//! removed.
 
 use bramble_backend::mount_log::repeated_request;
 use raftstore::meta::{Ino, LockKind, NewInode, Refusal};

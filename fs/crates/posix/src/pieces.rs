@@ -1,9 +1,11 @@
 //! Fetches the bytes of a file's extents from their chunks, for reads and for read-ahead.
 //!
-//! A *piece* is the part of an extent that a read needs. An overwritten file has many small ones, often from
-//! the same chunk. So the fetcher sorts them by chunk, joins neighbours into one read, runs several reads at
-//! a time, and copies each piece to its position in the result. A small write is read in the same way, from
-//! its *payload* in the journal.
+//! A *chunk* is a block of immutable file data on the devices, and an *extent* says which bytes of a chunk
+//! are at which offset of a file. A *piece* is the part of an extent that a read needs. An overwritten file
+//! has many small ones, often from the same chunk. So the fetcher sorts them by chunk, joins neighbours into
+//! one read, runs several reads at a time, and copies each piece to its position in the result. The bytes of
+//! a recent small write are still in the journal, as the *payload* of a Raft log entry. A payload has a chunk
+//! id too, and is read in the same way.
 
 use bramble_backend::{Backend, BackendError};
 use bytes::Bytes;
@@ -12,7 +14,8 @@ use raftstore::meta::{ChunkId, Extent, Source};
 
 use super::FsError;
 
-/// Read-ahead divides a chunk into reads of this size. So no device and no link is taken for long.
+/// Read-ahead divides a chunk into reads of this size. So none of them keeps a device or a link busy for
+/// long.
 const AHEAD_BYTES_MAX: u32 = 256 << 10;
 const AHEAD_READS_MAX: usize = 4;
 /// Unneeded bytes between two pieces of a chunk that one read may include.

@@ -1,11 +1,14 @@
-//! Reading a file. The result has three layers: zeros for holes, the bytes of the committed extents, and on
-//! top the *unflushed* bytes, which this node has written and not committed yet.
+//! Reading a file. The result has three layers: zeros for holes, the bytes of the committed *extents*, each
+//! of which maps a range of the file to an immutable *chunk*, and on top the *unflushed* bytes, which this
+//! node has written and not committed yet.
 //!
 //! A read locks nothing, so writes, truncations and commits can happen during it. It reads the inode, then
-//! the unflushed bytes, then the extents, and then the inode again. It starts over if the file's
-//! `data_version` has changed, or if a chunk has vanished before it was fetched. Chunks never change, so the
-//! bytes of extents that passed this check belong together. A file that keeps changing must not starve its
-//! readers, so later attempts only require that the file still covers the range.
+//! the unflushed bytes, then the extents, and then the inode again. It starts over if the inode's
+//! `data_version`, which counts the changes of its contents, has changed, or if a chunk has vanished before
+//! it was fetched. Chunks never change, so the bytes of extents that passed this check belong together. A
+//! file that keeps changing must not starve its readers, so after eight attempts a read only requires that
+//! the file still covers the range, and may then mix bytes from before and after a write. One short cut needs
+//! no second read of the inode: see [`Vfs::try_read`].
 //!
 //! The bytes of an extent come from `read_ahead.rs` if it has fetched them early, and otherwise from
 //! `pieces.rs`.
@@ -45,8 +48,8 @@ impl Vfs {
         self.keep_snapshot(snapshot_number(ino)).await;
 
         for attempt in 0..READ_TRIES {
-            // Repeated for each try: a chunk can be gone because of a change that this node has not applied
-            // yet.
+            // Wait until this node's copy of the metadata is current. Each try does so: a chunk can be gone
+            // because of a change that this node has not applied yet.
             self.refresh(ReadSet::whole(&[ino])).await?;
 
             let consistency = if attempt < STRICT_TRIES {
@@ -55,7 +58,8 @@ impl Vfs {
                 Consistency::StillCovered
             };
             match self.try_read(ino, offset, len, consistency).await {
-                // The chunk was merged, truncated or overwritten after the extents were read.
+                // The chunk's bytes were moved to another chunk, truncated or overwritten after the extents
+                // were read.
                 Err(FsError::Backend(BackendError::ChunkGone(_))) => {}
                 Err(error) => return Err(error),
                 Ok(Some(data)) => return Ok(data),
@@ -69,7 +73,8 @@ impl Vfs {
     pub async fn read_pages(&self, ino: Ino, offset: u64, len: u32) -> Result<Bytes, FsError> {
         self.invalidations().mark_cached(ino);
         // Only a `write` on this node can race with this read and leave an old page in the cache, which
-        // `mapped_pages.rs` handles. Another node needs the lease first, whose recall drops the pages.
+        // `mapped_pages.rs` handles. Another node needs the file's lease first, and this node drops the pages
+        // before it returns that.
         if !self.locks.is_written(ino) {
             return self.read(ino, offset, len).await;
         }

@@ -1,6 +1,7 @@
-//! Fetches the next extents of a sequential reader early. A large read then keeps several devices busy. A
-//! small read finds its bytes in memory, so it needs no other thread, and a compressed frame of a chunk is
-//! not decoded again for each read.
+//! Fetches the next extents of a sequential reader early. An *extent* maps a range of a file to bytes of an
+//! immutable *chunk* on the devices. A large read then keeps several devices busy. A small read finds its
+//! bytes in memory, so it needs no other thread, and a compressed part of a chunk is not decoded again for
+//! each read.
 //!
 //! Each read is matched to a *stream*: a run of reads of one file that follow each other. Once a stream is
 //! long enough, background tasks fetch the *spans* ahead of it, each with up to 1 MiB of consecutive extents.
@@ -226,6 +227,7 @@ impl ReadAhead {
 
             // A span has only whole extents with data. One that crosses the limit begins the next span.
             let cut = extents.pop_if(|last| last.offset > from && last.end() > limit);
+            // The next span begins at that extent, or else after the last one, or after a hole at the limit.
             let next = cut.map_or(extents.last().map_or(limit, Extent::end), |cut| cut.offset);
             extents.retain(|extent| {
                 from <= extent.offset

@@ -6,7 +6,11 @@
 //! whether another node has the file open.
 //!
 //! So the node lists its recent removals and truncations. Before statfs answers, and before a call is refused
-//! with ENOSPC, it commits them and waits for a limited time until the leader has freed the files.
+//! with ENOSPC, it commits them and waits for a limited time until the leader has freed the files. statfs
+//! does so only for 1 MiB or more. A wait that times out only leaves the figure too low.
+//!
+//! Some snapshots are *expiring*: they may be removed early to make space, so statfs offers the bytes that
+//! only they hold. The backend finds those bytes in a *count*, which this file requests after removals.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +26,8 @@ const REMOVALS_MAX: usize = 1024;
 /// A removal counts as at least this, so that many small ones cannot hide an older, large one.
 const REMOVAL_BYTES_MIN: u64 = 4096;
 /// The wait for the backend's count of the bytes that only expiring snapshots hold. A count takes
-/// milliseconds, unless the device stalls or a survey of shared chunks is under way.
+/// milliseconds, unless the device stalls or the backend is busy with a pass over the chunks that several
+/// files share.
 const COUNT_WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -128,6 +133,7 @@ impl Vfs {
             // lost changes.
             tokio::select! {
                 _ = self.complete_removals(&awaited) => {}
+                // The timeout. It is longer while the leader frees nothing because a node is overdue.
                 () = self.backend.allow_for_reaping(wait.timeout) => {}
             }
             for (number, removal) in &mut self.removals.0.lock().by_number {
@@ -178,6 +184,8 @@ impl Vfs {
         // The sync of any inode commits all changes of names.
         let mut syncs = vec![self.backend.sync(SyncWhat::Inode(ROOT_INO))];
         for Removal { ino, .. } in removals.values() {
+            // A file with uncommitted writes or truncations needs a sync of its own. The empty range only
+            // asks whether it has any.
             if !self.backend.unflushed(*ino, 0, 0).is_empty() {
                 syncs.push(self.backend.sync(SyncWhat::Inode(*ino)));
             }

@@ -16,7 +16,7 @@
 //!   node has left.
 //!
 //! A process that has opened the database only for reading, such as a viewer, waits longer, so that a service
-//! which restarts gets the database back first. `status` reports all waiters.
+//! which restarts gets the database back first. The command `status` reports the waiters.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -34,9 +34,9 @@ use super::{FsError, LockRequest, Vfs};
 /// Files in [`MemoryFiles`]. A search finds a forgotten name again.
 const FILES_MAX: usize = 256;
 const WARNINGS_MAX: usize = 16;
-/// A waiter asks the holder's node for its locks again after an eighth of the time that it has waited so far.
-/// The pauses grow, because each question costs that node a commit.
-const QUESTION_SHARE: u32 = 8;
+/// A waiter asks the other node for its locks again after the time that it has waited so far, divided by
+/// this. The pauses grow, because each question costs that node a commit.
+const QUESTION_PAUSE_DIVISOR: u32 = 8;
 const QUESTION_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Between its questions, a waiter reads the committed locks at this interval.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -59,7 +59,7 @@ struct MemoryLibrary {
     /// The first process locks this byte while it builds the shared memory, and other processes then get an
     /// error.
     recovery_byte: Option<u64>,
-    /// Whether a file of this size can be in use.
+    /// Whether a file of this size can be the library's shared memory.
     fits_size: fn(u64) -> bool,
     /// Whether other applications hardly ever lock `in_use_byte`. A file then counts as this library's even
     /// if the search for its name gives up.
@@ -283,14 +283,15 @@ impl Vfs {
         Ok(())
     }
 
-    /// Whether another node takes the free database within [`RESTART_TIME`]. A process of this node ends the
-    /// wait, because it shares the database. It must have finished its recovery: a reader without a busy
-    /// timeout would fail beside that, and `sqlite3 .dump` would write an empty dump.
+    /// Whether another node takes the free database within [`RESTART_TIME`]. If a process of this node opens
+    /// the database meanwhile, the wait ends early, because the waiter can share it with that process. But
+    /// that process must first finish its recovery, in which it builds the shared memory: a reader without a
+    /// busy timeout would fail during it, and `sqlite3 .dump` would write an empty dump.
     async fn is_taken_soon(&self, request: &LockRequest, library: &MemoryLibrary) -> Result<bool, FsError> {
         let end = Instant::now() + RESTART_TIME;
         let mut used_since = None;
-        // A question costs no commit while this node keeps the lease, and it also shows a lock that is not
-        // committed yet.
+        // Each check also shows the locks that other nodes have not committed yet. It costs no commit while
+        // no other node uses the file.
         while self.shared_memory_blocker(request).await?.is_none() {
             let locks = self.backend.reader().file_locks(request.ino)?;
             let is_own =
@@ -317,7 +318,8 @@ impl Vfs {
         let begun = Instant::now();
         let mut is_logged = false;
         while self.shared_memory_blocker(request).await?.is_some() {
-            let question_at = Instant::now() + QUESTION_PAUSE_MIN.max(begun.elapsed() / QUESTION_SHARE);
+            let question_at =
+                Instant::now() + QUESTION_PAUSE_MIN.max(begun.elapsed() / QUESTION_PAUSE_DIVISOR);
             while let Some(held) = self.remote_use(request.ino, waiter.library)?
                 && Instant::now() < question_at
                 && !self.backend.end_if_silent(held.owner.session).await?
@@ -343,8 +345,9 @@ impl Vfs {
         let read_inode = || present(&self.backend.reader(), ino);
         let known = self.memory_files.get(ino);
 
-        // First rule other files out without a refresh, so that their locks cost no exclusive lease. The size
-        // in this node's copy is at least as new as the file's open.
+        // First rule other files out from this node's copy of the metadata, so that their locks do not make
+        // other nodes give up the file's lease. The size in this node's copy is at least as new as the file's
+        // open.
         let may_be_owned = match &known {
             Some(name) => library.owns(name),
             None => (library.fits_size)(read_inode()?.size),

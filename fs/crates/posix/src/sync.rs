@@ -1,12 +1,14 @@
 //! fsync, syncfs and the close of a descriptor: the calls that wait for commits, and report lost changes.
 //!
-//! A write is acknowledged from memory. If it cannot commit later, for example because the node has lost its
-//! session, the backend records a numbered *loss*. As on Linux, an application learns of it from its next
-//! fsync or close. Each handle has a *mark*: the number up to which it need not report losses. fsync reports
-//! a loss once, and moves the mark. close reports it each time, and leaves the mark.
+//! A write is acknowledged from memory. If it cannot commit later, for example because the node was cut off
+//! and the cluster has ended its *session*, the backend records a numbered *loss*. As on Linux, an
+//! application learns of it from its next fsync or close. Each handle has a *mark*: the number up to which it
+//! need not report losses. fsync reports a loss once, and moves the mark. close reports it each time, and
+//! leaves the mark.
 //!
-//! These calls wait while the cluster has no majority, with two exceptions. syncfs fails after some seconds.
-//! And a process that is ending gives up its close, because no signal could end that wait.
+//! These calls wait while the cluster has no majority, until a fatal signal ends them. There are two
+//! exceptions. syncfs fails after some seconds. And a process that is already ending gives up its close,
+//! because no signal could end that wait.
 
 use std::time::Duration;
 
@@ -31,6 +33,7 @@ impl Vfs {
         // Read the mark before the wait, so that two concurrent calls both report a loss.
         let since = self.reported(ino, handle);
         let synced = self.backend.sync(sync_what(ino)).await;
+        // The mark moves even if the sync has failed, because this call then reports an error anyway.
         let reported = self.report_losses(ino, handle, since);
         synced?;
         reported?;
@@ -75,8 +78,9 @@ impl Vfs {
         Ok(())
     }
 
-    /// A process closes a writable descriptor. Other descriptors may still refer to `handle`.
-    /// If the file or the node has too many closed bytes, this waits for their commit.
+    /// A process closes a writable descriptor. Other descriptors may still refer to `handle`. The close waits
+    /// for a commit only if the file, or all closed files of this node together, have too many uncommitted
+    /// bytes.
     ///
     /// # Errors
     /// [`FsError::Interrupted`] if the process ends and must not wait any longer. The commit and the unlock
@@ -91,8 +95,8 @@ impl Vfs {
         let close = self.locks.note_close(ino, handle);
         let commit = self.backend.begin_close(ino, close);
 
-        // The locks go first, because a signal can end the wait. Even a killed process waits for this while
-        // its node works: its parent may start a successor next.
+        // Release the locks before the wait for the commit, which a signal can end. Even a killed process
+        // waits for the release while its node has a majority, because its parent may start a successor next.
         tokio::select! {
             biased;
             unlocked = self.unlock_process(ino, lock_owner) => unlocked?,
@@ -107,8 +111,6 @@ impl Vfs {
                     fate => self.until_stranded(fate).await,
                 }
             };
-            // Release the locks before the wait for the commit, which a signal can end. Even a killed process
-            // waits for the release while its node works, because its parent may start a successor next.
             tokio::select! {
                 biased;
                 committed = commit => committed?,
@@ -123,8 +125,8 @@ impl Vfs {
 
     /// Completes if the process is ending and this node has no majority. No signal reaches a process while
     /// the kernel closes its files, so nobody else could end its wait. A process that exits by itself first
-    /// allows for an election. That time counts from the lapse of the node's leases, and not for each call,
-    /// because the kernel closes the files one by one.
+    /// allows for an election. That time counts from the moment when the node's leases ran out for lack of a
+    /// majority, and not anew for each call, because the kernel closes the files one by one.
     async fn until_stranded(&self, fate: ProcessFate) {
         match fate {
             ProcessFate::Runs => std::future::pending().await,

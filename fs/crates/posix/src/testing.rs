@@ -1,5 +1,6 @@
 //! A cluster in one process, for tests: the real state machine in memory and chunks in a hash table, but no
-//! Raft, network or device. Each backend is one node.
+//! Raft, network or device. Each backend is one node. All nodes share one copy of the metadata, and each
+//! change is applied before its call returns, so nothing is ever stale or uncommitted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use tokio::sync::watch;
 
 use super::{PosixLimits, Vfs};
 
-/// After this many stored chunks, payloads that nothing refers to are dropped.
+/// After this many stored chunks, payloads that nothing refers to are dropped. A *payload* is the data of a
+/// small write, which travels with its change and is stored like a chunk.
 const CLEANUP_CHUNKS: usize = 1024;
 
 /// What all nodes of a local cluster share.
@@ -112,7 +114,7 @@ impl LocalCluster {
         self.meta.reader()
     }
 
-    /// Removes or restores the quorum. Without it, all calls wait.
+    /// Removes or restores the quorum. Without it, refreshes, changes and writes of chunks wait.
     pub fn set_quorum(&self, there: bool) {
         self.quorum.send_replace(there);
     }

@@ -3,11 +3,16 @@
 //!
 //! Each node has a copy of all metadata, which may be out of date. So a call that reads first *refreshes* the
 //! inodes that it needs: it waits until the copy shows every change that any node has acknowledged for them.
-//! That costs nothing while this node has their leases. A call that changes something *submits* an op to the
-//! backend. This node sees the change when the backend answers, but the change may commit later.
+//! That costs nothing while this node has their *leases*: permissions to use an inode, which the leader
+//! recalls before another node may change it. (Reads can miss the uncommitted changes of a node that does not
+//! answer. And without a majority, the root's attributes may be old.) A call that changes something *submits*
+//! an *op*, a change of the metadata, to the backend. This node sees the change when the backend answers, but
+//! the change may commit later.
 //!
-//! A call can wait for so long that the node loses its session, and with it its leases and locks. So a change
-//! is submitted under the session in which its call began, and fails if that has ended ([`CallSession`]).
+//! A call can wait for so long that the node loses its *session*, its connection to the cluster, and with it
+//! its leases and locks. So a call notes the session before it submits, and its change fails if that has
+//! ended ([`CallSession`]). Writes, setattr and renames note it before their first wait. Some other calls,
+//! such as creations, note it only after their checks.
 //!
 //! The layers below call back in two ways. The metadata store reports each applied log entry ([`Observer`]),
 //! which can make cached pages stale or free a lock. The backend asks what the kernel has cached, and has it
@@ -347,6 +352,7 @@ impl Vfs {
             match tokio::time::timeout(ROOT_WAIT, &mut refresh).await {
                 // The leases are valid, so the cluster works and the refresh will end. Keep waiting.
                 Err(_) if self.backend.is_fresh(ReadSet::SESSION) => {}
+                // A timeout without valid leases counts as success: the caller uses the last known state.
                 outcome => return outcome.unwrap_or(Ok(())),
             }
         }
@@ -432,7 +438,7 @@ impl Vfs {
     }
 
     /// Returns how long the kernel may cache an answer that was read since `stamp`. It may not cache a name
-    /// on which a replayed call for inotify is working.
+    /// for which the node is just making an inotify event (`watches/`).
     #[must_use]
     pub fn cache_permit(&self, answer: CachedAnswer, stamp: CacheStamp) -> CachePermit {
         if self.replay.needs_lookup(&answer) {
@@ -487,7 +493,8 @@ impl Vfs {
         }
     }
 
-    /// The session for a change that begins now. Call this before the first wait of the call.
+    /// The session for a change that begins now. The change is protected against the loss of the session from
+    /// this moment on, so call this before the waits that matter.
     pub(super) fn call_session(&self) -> CallSession {
         let session = self.backend.session();
         CallSession((session > self.locks.last_ended_session()).then_some(session))
@@ -504,7 +511,8 @@ impl Vfs {
     }
 
     /// As [`Vfs::submit_in`], for the write-back of mapped pages. The kernel must finish that before this
-    /// node can return the file's lease, so it does not wait behind a recall.
+    /// node can return the file's lease, so the write-back does not wait for the end of a recall, as other
+    /// changes do.
     pub(super) async fn submit_pages(
         &self,
         session: CallSession,
@@ -688,7 +696,7 @@ fn remaining_op(op: Op, reached: u64) -> Op {
     }
 }
 
-/// Returns the inode. ESTALE if it is gone.
+/// Returns the inode. ESTALE if it is gone, or if the leader has begun to free it.
 pub(super) fn present(reader: &Reader, ino: Ino) -> Result<Inode, FsError> {
     reader
         .inode(ino)?

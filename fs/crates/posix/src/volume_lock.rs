@@ -1,8 +1,10 @@
-//! The lock with which a node holds an exclusive volume, which only one node may use at a time.
+//! The lock with which a node holds an exclusive volume. A volume is a directory that containers mount, and
+//! only one node at a time may use an exclusive one.
 //!
 //! It is an exclusive lock on the volume's directory. It has the kind `Execution`, like the marks of running
 //! binaries, so no flock or fcntl lock of an application conflicts with it. Like an application's lock, it
-//! outlives a restart of the daemon, and its loss with the session ends the mount.
+//! outlives a restart of the daemon, and ends with the node's *session*, its connection to the cluster.
+//! Another node may use the volume then, so that loss also ends this node's mount.
 
 use raftstore::meta::{Ino, LockKind, NodeId, Reader};
 
@@ -31,8 +33,8 @@ pub fn volume_holder(reader: &Reader, root: Ino) -> Result<Option<NodeId>, FsErr
 }
 
 impl Vfs {
-    /// Fails with [`FsError::WouldBlock`] if another node has the lock. Ends the session of one that is
-    /// silent.
+    /// Fails with [`FsError::WouldBlock`] if another node has the lock. If that node does not answer any
+    /// more, this ends its session, and gets the lock.
     pub async fn lock_volume(&self, root: Ino) -> Result<(), FsError> {
         self.lock(lock_for(root), false).await
     }

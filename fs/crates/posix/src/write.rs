@@ -1,14 +1,17 @@
 //! Writing to a file.
 //!
-//! [`Vfs::write_bytes`] checks the free space, and submits the bytes. A small write carries them in its op,
-//! and so in the Raft log. A larger one first stores them as chunks, to which its ops refer. The write-behind
-//! backend takes writes of up to a chunk's size in their op, and decides itself what becomes a chunk.
+//! [`Vfs::write_bytes`] checks the free space, and submits an *op*, a change of the replicated metadata. A
+//! small write carries its bytes in the op, and so in the Raft log. A larger one first stores them on the
+//! devices as immutable *chunks*, to which its ops refer. The daemon's usual backend, which keeps writes in
+//! memory, takes up to a chunk's size in the op, and decides itself what becomes a chunk.
 //!
 //! The rest of this file keeps the kernel's caches right. Files that are open for writing bypass the page
 //! cache (direct I/O), but readers and mappings of the same file use it. The kernel locks no page for a
 //! direct write, so a reader can fetch the old bytes until the node has applied the new ones. Therefore **a
 //! write applies its bytes, makes the kernel drop their pages and the file's attributes, and only then
-//! returns**. A file of which the kernel has cached nothing needs no notification.
+//! returns**. A file of which the kernel has cached nothing needs no notification. If too many writes wait
+//! for such a drop already, a write returns before its own. A `read` still gets the new bytes then, but a
+//! mapping can show the old ones for a moment.
 //!
 //! Changed pages of a mapping arrive here too, as a *write-back*. It never extends the file, and leaves out
 //! the bytes that would undo a concurrent `write` (`mapped_pages.rs`).
@@ -40,8 +43,8 @@ impl Vfs {
 
         let range = request.offset..request.offset.saturating_add(request.data.len() as u64);
         let guard = self.mapped_pages.begin_write(ino, range.clone());
-        // A mapping may have the old bytes of this range. Keep them, so that its write-back can be told from
-        // them.
+        // A mapping may have the old bytes of this range. Keep them, so that a write-back of its page can
+        // leave out the bytes that the mapping has not changed.
         if let Some(stale) = guard.stale_range.clone() {
             let len = u32::try_from(stale.end - stale.start).unwrap_or(u32::MAX);
             guard.keep_old(&stale, &self.read(ino, stale.start, len).await?);
@@ -105,6 +108,7 @@ impl Vfs {
 
         self.check_write_space(request.ino, request.offset, len).await?;
         let overwrites = !request.append && self.size(request.ino).is_ok_and(|size| request.offset < size);
+        // This waits if writers fill the devices faster than their garbage is freed.
         self.backend.limit_write_rate(len, overwrites).await;
         if let Some(inode) = self.backend.reader().inode(request.ino)? {
             self.drop_capability(&inode).await?;
@@ -148,13 +152,14 @@ impl Vfs {
         };
 
         // The kernel may keep a page locked during its write-back, and must drop that page before this node
-        // can return the lease. So a write-back must not wait behind a recall.
+        // can return the lease. So a write-back must not wait until the lease is returned, as other changes
+        // do.
         let reply = if request.from_mapping {
             self.submit_pages(session, op, request.data).await?
         } else {
             self.submit_in(session, op, request.data).await?
         };
-        let (offset, inode) = written(reply)?;
+        let (offset, inode) = offset_and_inode(reply)?;
         Ok((Written { len, offset }, inode))
     }
 
@@ -191,9 +196,10 @@ impl Vfs {
                         kill_suid_sgid: request.kill_suid_sgid,
                     };
                     let reply = self.submit_in(session, op, Bytes::new()).await;
+                    // Only now: a chunk whose guard is dropped before an op refers to it is deleted.
                     drop(guard);
                     reply
-                        .and_then(written)
+                        .and_then(offset_and_inode)
                         .map(|(offset, inode)| (len, offset, inode))
                 }
                 Err(error) => Err(error),
@@ -243,7 +249,7 @@ fn write_position(request: &WriteRequest) -> WriteAt {
     }
 }
 
-fn written(reply: Reply) -> Result<(u64, Inode), FsError> {
+fn offset_and_inode(reply: Reply) -> Result<(u64, Inode), FsError> {
     match reply {
         Reply::Written { offset, inode } => Ok((offset, inode)),
         other => Err(FsError::unexpected(&other)),

@@ -7,7 +7,9 @@
 //!
 //! **Method.** The node marks a file when it gives such an answer. The next change tells the kernel to drop
 //! the attributes, after it is applied and before it replies. That notification never waits, and makes the
-//! kernel discard the answers that are on their way. Changes of a file without a mark cost nothing.
+//! kernel discard the answers that are on their way. Changes of a file without a mark cost nothing. Changes
+//! by other nodes are not the concern of this file: the node invalidates the attributes before it lets
+//! another node write.
 //!
 //! **Invariants.**
 //!
@@ -23,8 +25,8 @@ use raftstore::meta::{Ino, Inode};
 
 use super::Vfs;
 
-/// For each marked file, the number of its last cached answer. Only files that are open for writing have a
-/// mark.
+/// For each marked file, a number that is new with each cached answer. So a change can tell whether the mark
+/// was set again. Only files that are open for writing have a mark.
 #[derive(Debug, Default)]
 pub(super) struct AttributeMarks(Mutex<MarkTable>);
 
@@ -59,7 +61,8 @@ impl Vfs {
     /// Whether this node's writers allow the kernel to cache an answer with the attributes of `inode`.
     pub(super) fn do_writers_allow_caching(&self, inode: &Inode, kind: AnswerKind) -> bool {
         // The name of a file with a writer is never cached. Invalidating a name waits for applications that
-        // change its directory, which a writer often does, and that would delay the recall of the lease.
+        // change its directory, which a writer often does, and another node that wants the file would have to
+        // wait for that.
         if kind != AnswerKind::Attributes {
             return !self.locks.is_written(inode.ino);
         }

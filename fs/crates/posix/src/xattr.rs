@@ -1,5 +1,5 @@
 //! Extended attributes, including POSIX ACLs and file capabilities. This file checks their names and sizes,
-//! and each change is one op.
+//! and submits each change as one *op* on the replicated metadata. The kernel has checked the permissions.
 
 use bytes::Bytes;
 use raftstore::meta::{Ino, Inode, NAME_BYTES_MAX, Op, Refusal, XATTR_BYTES_MAX, XattrMode};
@@ -38,9 +38,9 @@ impl Vfs {
         Ok(list)
     }
 
-    /// Whether the inode has any extended attribute. Afterwards, this node's copy of them is current too. The
-    /// lease that getattr takes is enough for that, even if it is one for a whole range of inodes: a node
-    /// that changes an attribute needs the inode's exclusive lease, which recalls the range.
+    /// Whether the inode has any extended attribute. Afterwards, this node's copy of them is current too.
+    /// getattr gets a *lease* that covers the inode, and no other node may change an extended attribute
+    /// before this node has returned it. That also holds if the lease is one for a whole range of inodes.
     async fn has_xattrs(&self, ino: Ino) -> Result<bool, FsError> {
         Ok(self.getattr(ino).await?.has_xattrs)
     }

@@ -47,8 +47,9 @@ impl BrambleFilesystem {
         );
     }
 
-    /// An entry comes with attributes only if the node may let the kernel cache them, for the time of their
-    /// `permit`. A listing thus spares the lookups of these entries. The others come as in a plain listing.
+    /// An entry comes with attributes only if the node may let the kernel cache them, and their `permit` says
+    /// for how long. A listing thus spares the lookups of these entries. The others come as in a plain
+    /// listing.
     pub(super) fn list_with_attributes(
         &self,
         req: &Request,

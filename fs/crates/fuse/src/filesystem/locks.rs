@@ -8,7 +8,7 @@
 //! 2. The end of a process must release its locks, also where the kernel reports no close
 //!    (`lock_processes.rs`).
 //! 3. Before a request fails because of a lock on this node, it waits for that lock's release if the holder
-//!    has closed the file already (`kernel_locks.rs`).
+//!    may have closed the file already, because the kernel reports that late (`kernel_locks.rs`).
 
 use std::sync::Arc;
 

@@ -116,8 +116,9 @@ impl BrambleFilesystem {
         let vfs = self.vfs.clone();
         let thread = req.pid();
 
-        // Every change passes here, and no replayed call may make one. The replaying process of an earlier
-        // daemon may still be in its last call, and gets nothing at all.
+        // Every change of names, attributes or bytes passes here, and no replayed call may make one. The
+        // replaying process of an earlier daemon may still be in its last call. This daemon does not know
+        // which answers that call needs, so it refuses reads from that process as well.
         let is_change = matches!(call.kind, CallKind::Change | CallKind::Write);
         if self.replayers.is_earlier(thread) || (is_change && self.replayers.is_own(thread)) {
             return reply.refuse(REFUSAL);

@@ -1,14 +1,15 @@
 //! Translates each request of the kernel into a call of [`Vfs`], which has the rules of the filesystem.
 //!
-//! fuser calls these handlers on the threads that read requests, so none may wait. Each one copies its
-//! arguments, and gives `serve` two closures: the call, which may continue as a task, and the code that puts
-//! its result into the reply.
+//! fuser calls these handlers on the threads that read requests, so none may wait for the cluster. A few
+//! answer at once. The others copy their arguments, and give `serve` two closures: the call, which may
+//! continue as a task, and the code that puts its result into the reply.
 //!
 //! Two things recur:
 //! - `as_replay` finds the requests of the daemon's own process, which repeats the calls of other nodes to
 //!   cause inotify events. They are confirmed without a change (`crate::replay`).
-//! - An answer about a name or attributes comes with a *permit*, which says how long the kernel may cache it.
-//!   The permit also keeps the node's lease from being released, so it must live until the reply is sent.
+//! - The answer to a lookup or a getattr comes with a *permit*, which says how long the kernel may cache it.
+//!   Until the permit is dropped, the node keeps the lease that stops other nodes from changing the inode. So
+//!   it must live until the reply is sent.
 
 use std::ffi::OsStr;
 use std::io;
@@ -109,6 +110,7 @@ impl Filesystem for BrambleFilesystem {
         let name = owned(name);
         let thread = req.pid();
         let is_guarded = is_snapshots_entry(parent, &name);
+        // A sandbox that hides a directory must not find it in `/.snapshots`.
         if is_guarded && CallingThread(thread).is_sandboxed() {
             return reply.error(Errno::EACCES);
         }
@@ -128,8 +130,8 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
-    /// The kernel has dropped the inode. If the file has no name either, its uncommitted bytes may be
-    /// needless.
+    /// The kernel has dropped the inode. If the file has no name either, nobody may be able to read its
+    /// uncommitted bytes, which then need no commit.
     fn forget(&self, _req: &Request, ino: INodeNo, _lookups: u64) {
         self.vfs.forget_unreadable(ino.0);
     }
@@ -460,7 +462,7 @@ impl Filesystem for BrambleFilesystem {
                 };
                 Ok((data, budget))
             },
-            |reply, (data, _permit)| reply.data(&data),
+            |reply, (data, _budget)| reply.data(&data),
         );
     }
 
@@ -478,7 +480,8 @@ impl Filesystem for BrambleFilesystem {
     ) {
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         // A write(2) without a lock owner has gone through the page cache, which only files that version 0.4
-        // has opened still do. The kernel has locked that page, and the answer would wait to drop it.
+        // has opened still do. The kernel has locked that page until the reply, and the reply would wait
+        // until the kernel has dropped the page: a deadlock.
         if !from_mapping && lock_owner.is_none() {
             tracing::error!(
                 ino = ino.0,
@@ -524,7 +527,7 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
-    /// The kernel sends this at each close of a descriptor, and the close waits for the reply.
+    /// The kernel sends this at each close of a writable descriptor, and the close waits for the reply.
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         let thread = CallingThread(req.pid());
         let fate = move || thread.fate();

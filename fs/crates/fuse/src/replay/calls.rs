@@ -9,7 +9,7 @@
 //! may be outdated. `process.rs` is the daemon's end of the socket.
 //!
 //! # Invariants
-//! No call may take effect anywhere. So the process
+//! No call may change a file, here or on another filesystem. So the process
 //! - works in a copy of the mount without the mounts below it, and cannot reach another filesystem;
 //! - first checks that its own daemon answers there;
 //! - opens only regular files for writing.
@@ -199,6 +199,7 @@ fn evict(ino: Ino) -> Result<()> {
         .to_bytes()
         .split(|byte| *byte == b'/')
         .filter(|name| !name.is_empty());
+    // The walk is expected to fail, at the name that is gone.
     let _ = names.try_fold(reach(ROOT_INO)?, |directory, name| open_name(&directory, name));
     Ok(())
 }
@@ -221,14 +222,15 @@ fn prune(ino: Ino) -> Result<()> {
     // and if possible its old name, which /proc shows.
     let parent = open_name(&directory, b"..")?;
     let own = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    // If another file has taken that name, a similar one is next, because a restore finds the bind mounts of
-    // a removed directory by its name.
+    // If another file has taken that name, a similar one is next, because the restore of a volume finds the
+    // bind mounts of the directory that it has replaced by that directory's name.
     let displaced = [own, DISPLACED_SUFFIX.as_bytes()].concat();
     for name in [own, &displaced, SCRATCH_NAME.as_bytes()] {
         if open_name(&parent, name)
             .and_then(fs::fstat)
             .is_ok_and(|found| found.st_ino == ino)
         {
+            // The second lookup.
             drop(open_name(&parent, name));
             break;
         }

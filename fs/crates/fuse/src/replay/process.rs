@@ -1,8 +1,8 @@
 //! The daemon's end of the helper process that replays the calls of other nodes, to cause inotify events.
 //!
-//! These calls go to the daemon's own mount, for which no thread of the daemon may wait: a killed daemon
-//! would then never end (see [`crate::notify_process`]). So [`ReplayProcess`] starts a process, sends it one
-//! call at a time over a socket, and waits for the errno.
+//! These calls go to the daemon's own mount, for which no thread of the daemon may wait in the kernel: a
+//! killed daemon would then never end (see [`crate::notify_process`]). So [`ReplayProcess`] starts a process,
+//! sends it one call at a time over a socket, and waits for the errno.
 //!
 //! The calls come back to the daemon as FUSE requests, and would really change files if they were taken for
 //! those of an application. [`ReplayCallers`] tells them apart by the caller's id.

@@ -7,7 +7,8 @@
 //!
 //! # Invariants
 //! - The kernel may cache no answer, so no application sees an invented one.
-//! - A failure is answered with [`REFUSAL`], which leaves the kernel's cached name alone.
+//! - Each error of [`Vfs`] is answered with [`REFUSAL`], which leaves the kernel's cached name alone. A
+//!   lookup gets ENOENT only if [`Vfs`] has decided that the name must seem missing.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
@@ -56,6 +57,7 @@ impl ReplayRequest<'_> {
             None,
             self.policy,
             reply,
+            // `Tasks` sees a success, so the closure above gets each error and chooses the errno.
             work(self.vfs).map(Ok),
             answer,
         );

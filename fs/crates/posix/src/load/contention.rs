@@ -1,9 +1,9 @@
 //! Finds the file or directory for which this node most often commits because another node wants it.
 //!
-//! Each hand-over of a lease with uncommitted changes *forces* a commit, so nodes that take turns on a file
-//! are slow. The backend reports each forced commit, and the daemon takes the counts at intervals. The result
-//! names the directory with the most of them, or one inode in it, so that the administrator can see the
-//! cause.
+//! A node keeps its changes of a file in memory while it has the file's *lease*. When another node wants the
+//! lease, that *forces* a commit of them, so nodes that take turns on a file are slow. The backend reports
+//! each forced commit, and the daemon takes the counts at intervals. The result names the directory with the
+//! most of them, or one inode in it, so that the administrator can see the cause.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -74,6 +74,8 @@ impl Vfs {
                 .push((count, ino));
         }
 
+        // Tuples compare by their first field, so `max` finds the busiest inode of each group, and then the
+        // busiest group.
         let totals = directories.into_iter().map(|(directory, inodes)| {
             (
                 inodes.iter().map(|(count, _)| count).sum::<u64>(),
@@ -117,7 +119,8 @@ impl Vfs {
             _ if ino == ROOT_INO => return Ok("/".into()),
             None => SearchedName::Missing,
             Some(inode) => match self.load.trees.parent_of(ino).unwrap_or(inode.parent) {
-                // The parent is unknown: the inode of a file has none.
+                // The parent is unknown: only directories store theirs. Search the file's whole volume, or
+                // other counted tree.
                 0 => search.in_project(&inode).await?,
                 parent => search.in_directory(parent, ino, drop).await?,
             },

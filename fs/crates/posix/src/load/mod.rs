@@ -1,10 +1,10 @@
 //! Counts the calls of applications, so that `bramble top` can show who loads the filesystem.
 //!
 //! `fuse` finds the [`CallSource`] of each call when it begins, and adds its counts when it ends. A source is
-//! a *tree*, which is a volume or a directory directly below the root, and an application. Identifying
-//! applications costs time, so it happens only while somebody watches. The daemon takes and resets the counts
-//! at intervals, in a *reading*. All tables are bounded, and calls beyond a limit count as "(other)" or
-//! without an application.
+//! a pair of a *tree* and an application, and becomes one row of `top`. A tree is a volume, or a directory
+//! directly below the root. Identifying applications costs time, so it happens only while the daemon asks for
+//! it ([`Vfs::identify_applications`]). The daemon takes and resets the counts at intervals, in a *reading*.
+//! All tables are bounded, and calls beyond a limit count as "(other)" or without an application.
 
 mod contention;
 mod recent;

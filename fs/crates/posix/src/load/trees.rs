@@ -1,11 +1,12 @@
 //! Finds the *tree* for which a call on an inode counts in `bramble top`: its volume, or else the directory
 //! directly below the root that contains it.
 //!
-//! An inode names its project, which gives the volume. Outside of volumes, the finder climbs from parent to
-//! parent. Only directories store their parent, so it remembers in which directory a lookup has found each
-//! file. A file without such a lookup is *unlocated*: it counts for the root until a search in the background
-//! finds it. Answers are cached for some seconds. Nothing here takes a lease, because an old answer only
-//! miscounts a call.
+//! An inode names its *project*: the directory tree, such as a volume, in which its space is counted. That
+//! gives the volume. Outside of volumes, the finder climbs from parent to parent. Only directories store
+//! their parent, so it remembers in which directory a lookup has found each file. A file without such a
+//! lookup is *unlocated*: it counts for the root until a search in the background finds it. Answers are
+//! cached for some seconds. All of this reads this node's copy of the metadata without waiting for other
+//! nodes, because an old answer only miscounts a call.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -29,9 +30,12 @@ const LISTED_ENTRIES_MAX: usize = 1024;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tree {
     Volume(ProjectId),
-    /// The root also stands for an unknown directory outside of volumes.
+    /// A directory directly below the root. `ROOT_INO` stands for the root itself, and for inodes outside of
+    /// volumes whose top directory is unknown.
     Directory(Ino),
+    /// All snapshots together.
     Snapshots,
+    /// A tree that is being removed or is an unfinished copy, or an inode that cannot be read.
     #[default]
     Other,
 }
@@ -109,7 +113,8 @@ impl TreeFinder {
         tree
     }
 
-    /// The tree's name for a reading. One listing finds the names of all trees of its kind, which are cached.
+    /// The name under which `top` shows the tree. One listing finds the names of all volumes, or of all top
+    /// directories, and all are cached.
     pub(super) fn name(&self, tree: Tree, reader: &Reader) -> String {
         if let Some(name) = self.answers.lock().names.get(&tree) {
             return name.clone();
@@ -141,7 +146,9 @@ impl TreeFinder {
         names.entry(tree).or_insert_with(|| fallback.into()).clone()
     }
 
-    /// Reads the directories outside of volumes, from the top down, until it has met all unlocated files.
+    /// Reads the directories outside of volumes, from the top down, until it has met all unlocated files or
+    /// has read `entries_left` entries. Files that it has not met become unlocated again at their first call
+    /// after the cached answers have expired.
     pub(super) fn search(&self, reader: &Reader, mut entries_left: usize) -> Result<(), KvError> {
         let mut wanted = std::mem::take(&mut self.answers.lock().unlocated);
         let mut pages = VecDeque::from([(ROOT_INO, 0)]);
@@ -168,15 +175,19 @@ impl TreeFinder {
     }
 }
 
-/// `None` in a plain directory, with or without a quota.
+/// The tree that the inode's project gives. `None` if the caller must climb instead: outside of volumes and
+/// snapshots, or if the project cannot be read.
 fn project_tree(inode: &Inode, reader: &Reader) -> Option<Tree> {
     if inode.project == NO_PROJECT {
         return None;
     }
     match reader.project(inode.project).ok()??.kind {
+        // A directory with a quota, or a project that is becoming an ordinary directory again.
         ProjectKind::Directory | ProjectKind::Dissolving => None,
         ProjectKind::Volume => Some(Tree::Volume(inode.project)),
+        // One snapshot, or a directory that contains snapshots.
         ProjectKind::Snapshot | ProjectKind::Snapshots => Some(Tree::Snapshots),
+        // Removed, replaced by a restore, or an unfinished copy: none of these has a name.
         ProjectKind::Removed | ProjectKind::Replaced | ProjectKind::Copy => Some(Tree::Other),
     }
 }

@@ -9,16 +9,17 @@
 //! 3. announces the queued changes of names in their order. For changes of bytes and attributes, it only
 //!    notes the events that each inode is *owed*, which merges them, and then *pays* those that are due;
 //! 4. evicts removed files from the kernel's cache;
-//! 5. takes the leases of watched files that other nodes are changing, so that those nodes commit now. Other
-//!    files keep their long batches.
+//! 5. makes other nodes commit now their changes of watched files, by asking for the *leases* under which
+//!    they keep those changes in memory. Other files commit as seldom as usual.
 //!
 //! The Raft log has no closes. So IN_CLOSE_WRITE stays owed until the writer's node says that the file is
 //! *finished*: closed and committed.
 //!
 //! The queue has a *gap* if it lacks changes: after an overflow, a Raft snapshot, a failed round, or a
 //! restart of the daemon with events outstanding. The announcer then searches the watched directories for
-//! recent ctimes. So events may be merged or repeated, but the last state of a file gets one. The mount log
-//! records how far the watchers are, for the next daemon.
+//! recent ctimes. So events may be merged or repeated, but the last state of a file gets one. Only a name
+//! that was removed during a gap gets none; its directory gets IN_ATTRIB. The *mount log*, a record in memory
+//! that outlives the daemon, says how far the watchers are, for the next daemon.
 
 mod names;
 
@@ -65,7 +66,8 @@ const WRITE_EVENTS: u32 = IN_MODIFY | IN_CLOSE_WRITE;
 struct OwedEvents {
     /// An inotify mask.
     events: u32,
-    /// The session to ask whether the file is closed. [`SessionId::SYSTEM`] means that all must be asked.
+    /// The *session* of the writer's node, which identifies that node. It is asked whether the file is
+    /// closed. [`SessionId::SYSTEM`] means that all must be asked.
     writer: SessionId,
 }
 
@@ -220,6 +222,7 @@ impl Announcer {
 
         let held = self.new_directories.end_round(self.vfs.clock.monotonic());
         let is_done = held.is_empty();
+        // The watchers have everything before the log entry of the first held change.
         let log_index = held
             .first()
             .map_or(log_index, |first| first.log_index.saturating_sub(1));
@@ -451,9 +454,9 @@ impl Announcer {
         owed.events |= events;
     }
 
-    /// Before the rename of a finished file, makes its owed events under the old name, with a phantom in its
-    /// place. As on a local disk, a file that is written, closed and then renamed has only one event under
-    /// its new name.
+    /// Before the rename of a finished file, makes its owed events under the old name, with a *phantom* in
+    /// its place: an invented inode that only the replayed call sees. As on a local disk, a file that is
+    /// written, closed and then renamed has only one event under its new name.
     fn pay_under_old_name(&mut self, name: &NameChange) -> Result<(), KvError> {
         let ino = name.entry.ino;
         // A phantom's events would not reach the file's own watchers, or those of its other links.
@@ -524,7 +527,8 @@ impl Announcer {
         Ok(())
     }
 
-    /// Announces the present state of all that may have changed during a gap. Removed names are not known.
+    /// Announces the present state of each watched inode, and of each entry of a watched directory, whose
+    /// ctime may lie in a gap. Removed names are not known.
     fn announce_by_ctime(&mut self) -> Result<(), KvError> {
         let reader = self.vfs.backend.reader();
         let since_s = self.announced.time_s - CTIME_MARGIN_S;

@@ -1,14 +1,14 @@
-//! The queue of changes that inotify watchers have not got yet. The thread that applies the log fills it, and
-//! the announcer's thread empties it.
+//! The queue of changes that inotify watchers have not got yet. The thread that applies the Raft log fills
+//! it. The *announcer's* thread empties it, and makes the inotify events.
 //!
-//! The applying thread must never wait for watchers. So it only translates the store's events into changes of
-//! data, attributes and names. If the queue is full, it notes a *gap*, and the announcer later finds the
-//! changes by their ctime. The kernel has made the events for this node's own calls already, so most of those
-//! are left out.
+//! The applying thread must never wait for watchers. So it only translates the metadata store's notifications
+//! (the type `Event`, which is no inotify event) into changes of data, attributes and names. If the queue is
+//! full, it notes a *gap*, and the announcer later finds the changes by their ctime. The kernel has made the
+//! events for this node's own calls already, so most of those are left out.
 //!
 //! The same mutex guards the announcer's other work: the renamed directories that the kernel has yet to
-//! follow, the orphans to *evict* from the kernel's cache, and the files that other nodes report as
-//! uncommitted.
+//! follow, the *orphans* (files without a name) to *evict* from the kernel's cache, and the files that other
+//! nodes report as uncommitted.
 //!
 //! A reader of the metadata can see a new name a moment before the queue has its change. Code that compares
 //! the two uses [`RemoteChanges::settled`], which waits for that moment.
@@ -49,6 +49,8 @@ pub(super) struct NameChange {
 #[derive(Debug, Clone)]
 pub(super) struct CommittedChange {
     pub(super) log_index: u64,
+    /// The session of the node that has made the change. `SessionId::SYSTEM` belongs to no node, so its
+    /// changes always get events.
     pub(super) by: SessionId,
     pub(super) ino: Ino,
     pub(super) kind: ChangeKind,
@@ -78,7 +80,7 @@ pub(super) struct ChangeQueue {
     unannounced_moves: BTreeMap<Ino, u64>,
     /// Other nodes have reported uncommitted changes of these inodes, and whether they are open for writing.
     pub(super) uncommitted: BTreeMap<Ino, bool>,
-    /// The queue lacks changes, after an overflow or a snapshot.
+    /// The queue lacks changes, as after an overflow or a Raft snapshot.
     pub(super) has_gap: bool,
     /// The queue began after this log entry.
     pub(super) start_index: u64,
@@ -277,8 +279,8 @@ impl RemoteChanges {
     /// Takes changes that were made on this node and are not committed yet.
     pub(crate) fn changed_here(&self, events: &[Event]) {
         let mut queue = self.lock();
-        // Other nodes cannot have changed a file that an application has just created, so the index need not
-        // learn its name before the commit.
+        // The index of watched names serves to announce the changes of other nodes. They cannot change a file
+        // that an application has just created before it commits, so its name is queued only then.
         let is_new_name = match events.first() {
             Some(Event::Entry {
                 by,

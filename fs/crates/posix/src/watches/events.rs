@@ -11,13 +11,16 @@
 //! an invented answer for a name whose real inode the kernel has:
 //!
 //! - A directory is *parked*: the kernel is made to move it to a temporary name, with its mounts, and back
-//!   afterwards (`moves.rs`).
-//! - A file cannot be parked. Its name may be dropped only if it has no mount and is not open.
+//!   afterwards (`moves.rs`). If applications keep moving it back, it may be dropped, but only if it has no
+//!   mounts.
+//! - A file cannot be parked. Its name may be dropped only if it has no mount and is not open. The exception
+//!   is an open file that has a watch of its own, and is the subject of the call.
 //!
 //! A replay must also not keep a binary from starting, by having it open for writing.
 //!
-//! If a replay is not safe, watchers get the nearest event that is: a delete and a create for a move, or the
-//! announcer's events for the name's present state.
+//! If a replay is not safe, watchers get the nearest safe substitute. A move becomes a delete and a create.
+//! If those fail too, the caller (`announcer.rs`) gives the name's present inode, or its directory, other
+//! events.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -286,7 +289,8 @@ impl EventMaker {
         Ok(())
     }
 
-    /// A phantom of this kind. All files share one, but each directory needs its own.
+    /// A phantom of this kind. All files share one. The kernel allows a directory only one name, so each
+    /// directory needs its own.
     fn phantom(&mut self, kind: FileKind) -> Ino {
         if kind != FileKind::Directory {
             return PHANTOM_FILE;

@@ -10,9 +10,9 @@
 //! 32 numbers may have a name among these 32 cookies of this directory. [`WatchIndex::names_of`] reads those
 //! few entries from the metadata, and keeps the ones that match.
 //!
-//! **Invariant.** The rows cover every name in a watched directory, up to [`ROWS_MAX`]. For that, the
-//! announcer passes each new name to [`WatchIndex::add_name`]. Rows of removed names do no harm, and stay
-//! until the next rebuild.
+//! **Invariant.** The rows cover every name in a watched directory, up to [`ROWS_MAX`]. For that, the thread
+//! that makes the events (`announcer.rs`) passes each new name to [`WatchIndex::add_name`]. Rows of removed
+//! names do no harm, and stay until the next rebuild.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -169,6 +169,7 @@ impl WatchIndex {
 
         let mut names = WatchedNames::new();
         for (parent, cookie_group) in candidates {
+            // `list` begins after the given cookie, so give it the one before the group's first.
             let after = (cookie_group * GROUP_COOKIES).saturating_sub(1);
             for DirItem { name, entry } in self.reader.list(parent, after, GROUP_COOKIES as usize)? {
                 if entry.cookie / GROUP_COOKIES == cookie_group && inodes.contains(&entry.ino) {

@@ -1,10 +1,10 @@
 //! Recognises log files, which keep growing, so that an inotify watcher of them does not wear the devices.
 //!
 //! When another node changes a watched file, this node normally makes it commit at once, so that the event is
-//! prompt. For a log, that would be a commit in every round of the announcer. So this table counts the
-//! commits in a row during which a file was open or has grown. After a few, the file counts as a log: its
-//! writer keeps its usual batches, and watchers get an event only every few seconds. The first writes and the
-//! close of a log stay prompt.
+//! prompt. For a log, that would be several commits a second: one in every round of the *announcer*, the
+//! thread that makes the events. So this table counts the commits in a row during which a file was open or
+//! has grown. After a few, the file counts as a log: its writer's node commits as seldom as usual, and
+//! watchers get an event only every few seconds. The first writes and the close of a log stay prompt.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,8 @@ const OPEN_COMMITS: u32 = 2;
 /// A file that is closed between its writes is a log after this many commits. PHP opens its log for each
 /// line. The number is higher, because a configuration file can also grow several times in a row.
 const REOPENED_COMMITS: u32 = 16;
-/// A log's events come as seldom as its writer's batches, because each event takes its lease.
+/// The pause between a log's events. Each event needs the file's lease, for which the writer's node must
+/// commit. So events should not come more often than that node commits anyway.
 const LOG_EVENT_PAUSE: Duration = Duration::from_secs(5);
 /// After this time without uncommitted bytes, the next write counts as the first.
 const LOG_QUIET_TIME: Duration = Duration::from_secs(5);
@@ -86,7 +87,7 @@ impl GrowingLogs {
     }
 
     /// The inotify mask of the events that a file may get now, although its writer has not finished. That is
-    /// all but IN_CLOSE_WRITE, and for a log nothing between its pauses.
+    /// all but IN_CLOSE_WRITE, and for a log nothing until its pause has passed.
     pub(super) fn early_events(&mut self, ino: Ino, now: Moment) -> u32 {
         let Some(log) = self.0.get_mut(&ino).filter(|growth| growth.is_log()) else {
             return !libc::IN_CLOSE_WRITE;

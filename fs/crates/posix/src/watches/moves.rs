@@ -4,8 +4,8 @@
 //! If a lookup contradicts a cached name, the kernel drops the name with all mounts below it. But if a lookup
 //! finds a cached directory under another name, the kernel moves it there with its mounts. So after another
 //! node has renamed a directory, the process that replays calls for inotify looks up the new name, before any
-//! of its calls can look up the old one. Until then, the old name is *vacated*, and that process gets EBUSY
-//! for it.
+//! of its calls can look up the old one. Until then, the old name is *vacated*, and that process gets an
+//! error for it, after which the kernel keeps its cache as it is.
 //!
 //! A directory can also be in the way: of another directory's move, or of a replayed call that needs an
 //! invented answer for its name. It is then *parked* for a moment: the process looks up a temporary name, for
@@ -63,8 +63,9 @@ impl DirectoryMoves {
 }
 
 /// The temporary name of a parked directory. The birth time in it keeps users from guessing it. Its length
-/// matters, too: the kernel stores so long a name outside of the cached entry. So parking does not overwrite
-/// the real name there, which a request that is on its way may still use.
+/// matters, too. The kernel stores short names inside its cached entry, and a name of this length elsewhere.
+/// So parking does not overwrite the real name in the entry, which a request that is on its way may still
+/// use.
 pub(super) fn parking_name(directory: &Inode) -> Bytes {
     let Inode { ino, btime, .. } = directory;
     format!("{SCRATCH_NAME}-{ino:016x}-{:08x}{:08x}", btime.sec, btime.nsec).into()
@@ -129,9 +130,9 @@ impl EventMaker {
                 break;
             }
 
-            // Park it in its new parent. The way there can have a vacated name too, so each attempt tries
-            // twice as many ancestors. They come late, because the directory's `..` is wrong while it is
-            // parked there.
+            // Park it in its new parent. The path of that parent can have a vacated name too, so each attempt
+            // also tries twice as many of its ancestors. Ancestors are the last resort, because the
+            // directory's `..` is wrong while it is parked in one.
             let mut parent = target.parent;
             for _ in 0..1 << attempt {
                 if self.look_up(EntryPath {

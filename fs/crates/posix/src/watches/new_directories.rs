@@ -2,7 +2,8 @@
 //!
 //! Such a watcher adds a watch when it gets the event of a new directory. Another node's mkdir and its first
 //! files often arrive in one batch, so their events would be made before that watch exists. So changes in the
-//! directory wait until the announcer has found its watch, or for half a second.
+//! directory wait until the *announcer*, the thread that makes the events, has found its watch, or for half a
+//! second.
 //!
 //! Later changes of the same inodes and names wait as well, so that they keep their order. At the end of each
 //! of the announcer's rounds, the held changes return to the front of its queue, and the next round decides

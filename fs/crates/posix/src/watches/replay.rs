@@ -11,9 +11,12 @@
 //! - The kernel may cache none of these answers, so every other application asks again and gets the truth.
 //! - An invented answer makes the kernel drop the real name, with all mounts below it. So it is given only if
 //!   the kernel lacks the real inode, has *parked* it under a temporary name (`moves.rs`), or if a check has
-//!   just found no mounts. Otherwise the call gets EBUSY, which leaves the cache alone.
+//!   just found no mounts. Otherwise the lookup fails with `Refusal::Busy`. `fuse` turns each error into the
+//!   one errno after which the kernel leaves its cache alone.
 //! - A change of names is confirmed only if all its names have got invented answers.
-//! - The size of a real file is read under its lease, because the kernel uses it for all applications.
+//! - The size of a real file is current, because the kernel uses it for all applications. So this node takes
+//!   the file's *lease*, which makes a writer on another node commit. Only a removed file that is not open
+//!   needs none.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -135,8 +138,8 @@ impl ReplayState {
 }
 
 impl Vfs {
-    /// Answers a lookup of the replaying process. `None` calls the name missing. After an error, the kernel
-    /// must keep the name that it has cached.
+    /// Answers a lookup of the replaying process. `None` says that the name is missing. After an error, the
+    /// kernel must keep the name that it has cached.
     pub async fn replay_lookup(&self, path: EntryPath) -> Result<Option<Inode>, FsError> {
         match self.replayed_ino(path)? {
             Some(ino) => self.replay_getattr(ino).await.map(Some),
@@ -202,15 +205,17 @@ impl Vfs {
             return Ok(is_removed.then_some(stage.subject));
         }
 
-        // Other names get their real inode, except for a file that the kernel lacks. That would only cost a
-        // lease, so it is called missing, or a phantom stands in for it.
+        // Other names get their real inode, except for a file that the kernel lacks: its attributes would
+        // cost a lease, and the kernel has no name of it to lose. Such a file is reported as missing, or a
+        // phantom stands in for it if the call is to touch it.
         let directory = entry.filter(|entry| entry.kind == FileKind::Directory);
         let real = cached.or(directory.map(|entry| entry.ino));
         if stage.replay.touched_path() != Some(&path) {
             return Ok(real);
         }
 
-        // The event must not go to a name that its inode has just lost.
+        // The event must not go to a name that its inode has just lost. A free name matches only if the
+        // subject is the phantom.
         if entry.map_or(PHANTOM_FILE, |entry| entry.ino) != stage.subject {
             return Err(Refusal::Busy.into());
         }
@@ -250,6 +255,8 @@ impl Vfs {
     pub async fn replay_setattr(&self, ino: Ino) -> Result<Inode, FsError> {
         let inode = self.replay_getattr(ino).await?;
         self.replay.sized.send_replace(Some(ino));
+        // Read the size again, now that other answers wait. It is then at least as new as any that the kernel
+        // has got.
         Ok(self.backend.reader().inode(ino)?.unwrap_or(inode))
     }
 

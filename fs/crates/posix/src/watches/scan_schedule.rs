@@ -1,18 +1,20 @@
-//! Decides when the announcer searches `/proc` for inotify watches. The kernel does not tell a filesystem
-//! about them, and a search costs processor time.
+//! Decides when the *announcer*, which makes inotify events for the changes of other nodes, searches `/proc`
+//! for watches. The kernel does not tell a filesystem about them, and a search costs processor time.
 //!
 //! A new watch needs a path, so searches are needed only for some seconds after an application has resolved
 //! one on this mount. While there are watches, a rare search also finds those that have ended.
 //!
 //! Each search adds a *debt* of a thousand times its cost, which passing time pays off. A *routine* search
-//! waits while the debt exceeds a credit, so these take about 0.1 % of a core. An *urgent* search, for which
-//! a known watcher waits, ignores the debt and may take 5 %.
+//! waits while the debt exceeds a credit, so these take about 0.1 % of a core. But the debt delays a search
+//! by 5 seconds at most, so searches that cost more than 5 ms take more. An *urgent* search, for which a
+//! known watcher waits, ignores the debt and may take 5 %. No search exceeds that share.
 
 use std::time::Duration;
 
 use raftstore::clock::Moment;
 
-/// A new watch needs a path. The kernel can answer that from its cache for this long after its last request.
+/// An application must resolve a path to add a watch. The kernel can do that from its cache, unnoticed, for
+/// this long after its last request.
 const CACHED_TIME: Duration = Duration::from_secs(5);
 /// A watch ends without a request. So while there are watches, a search is due after this time in any case.
 const QUIET_PAUSE: Duration = Duration::from_secs(60);

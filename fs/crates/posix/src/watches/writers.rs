@@ -1,12 +1,12 @@
-//! Asks other nodes about their writes, for the inotify watchers on this node. The announcer's thread calls
-//! it.
+//! Asks other nodes about their writes, for the inotify watchers on this node. The *announcer*, the thread
+//! that makes their events, calls it.
 //!
 //! The Raft log is not enough for two reasons. It gets a change only after some seconds, when its writer
 //! commits. So while this node has watches, a task *polls* each other node for its uncommitted inodes, and
-//! the announcer *recalls* the leases of the watched ones, which makes their writer commit. And the log has
-//! no closes. So before IN_CLOSE_WRITE, the announcer asks the writer's node whether the file is
-//! *unfinished*: still open for writing, or uncommitted. If that node does not answer, the file counts as
-//! unfinished until its session ends.
+//! the announcer *recalls* the watched ones: it asks for their leases, which the writer's node returns only
+//! after a commit. And the log has no closes. So before IN_CLOSE_WRITE, the announcer asks the writer's node
+//! whether the file is *unfinished*: still open for writing, or uncommitted. If that node does not answer,
+//! the file counts as unfinished until it does, or until its *session*, its connection to the cluster, ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -115,6 +115,7 @@ impl WriterQuestions {
                     &self.runtime,
                     async move { writers.unfinished(node, &asked).await },
                 );
+                // Without an answer, all files of the question count as unfinished.
                 unfinished.extend(answer.flatten().unwrap_or_else(|| part.to_vec()));
             }
         }

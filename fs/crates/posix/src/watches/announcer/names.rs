@@ -16,7 +16,8 @@ use crate::watches::EntryPath;
 use crate::watches::changes::{CommittedChange, NameChange};
 
 impl Announcer {
-    /// Announces one change that the session `by` has made. `later` is the rest of the present batch.
+    /// Announces one change. `by` is the session of the node that has made it. Events that are *owed* here
+    /// are made later, when the announcer finds them due. `later` is the rest of the present batch.
     pub(super) fn announce_name(
         &mut self,
         mut name: NameChange,
@@ -28,10 +29,11 @@ impl Announcer {
             self.owe(name.entry.ino, IN_CLOSE_WRITE, by);
         }
 
-        // Leave the old name out if a local application has made it again. But a recursive watcher must see a
-        // watched directory leave, or it keeps the old path for that directory's events.
+        // Leave the old name out if a local application has made it again. The exception is a watched
+        // directory: a recursive watcher must see it leave, or it keeps the old path for that directory's
+        // events.
         if !(name.entry.kind == FileKind::Directory && self.maker.index.is_watched(name.entry.ino))
-            && self.own_entry(name.from.as_ref(), later)?.is_some()
+            && self.local_entry(name.from.as_ref(), later)?.is_some()
         {
             name.from = None;
         }
@@ -50,7 +52,7 @@ impl Announcer {
         let mut missed = self.maker.name_change(name.clone())?;
 
         // If the event has taken away a name that a local application has made, announce that name again.
-        if let Some(entry) = self.own_entry(name.from.as_ref(), later)? {
+        if let Some(entry) = self.local_entry(name.from.as_ref(), later)? {
             missed.extend(name.from.clone());
             self.maker.name_change(NameChange {
                 entry,
@@ -62,7 +64,7 @@ impl Announcer {
         // A local application has put another inode at the target of the rename.
         if let (Some(_), Some(to)) = (name.from, name.to)
             && !self.maker.is_at(name.entry.ino, &to)?
-            && self.own_entry(Some(&to), later)?.is_some()
+            && self.local_entry(Some(&to), later)?.is_some()
         {
             missed.push(to);
         }
@@ -80,7 +82,7 @@ impl Announcer {
 
     /// The entry that a local application has made at a watched name: the present one, if no later change of
     /// another node explains it.
-    fn own_entry(
+    fn local_entry(
         &self,
         path: Option<&EntryPath>,
         later: &[CommittedChange],
