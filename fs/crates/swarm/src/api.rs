@@ -9,6 +9,8 @@
 //!
 //! - An unknown field is ignored.
 //! - A field that is missing, is `null` or has an unexpected value gets its default ([`or_default`]).
+//! - An odd item of a list or of the labels is left out, and the other items stay ([`fitting_items`],
+//!   [`text_values`]).
 //! - A specification that is compared with another one keeps all its JSON ([`Whole`]). One that is changed
 //!   and sent back keeps its unknown fields ([`EditedServiceSpec`]).
 
@@ -27,6 +29,31 @@ where
 {
     let json = Value::deserialize(deserializer)?;
     Ok(serde_json::from_value(json).unwrap_or_default())
+}
+
+/// Reads a list, and leaves out the items that do not fit the type. Anything but a list counts as empty.
+fn fitting_items<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: DeserializeOwned,
+{
+    let items: Vec<Value> = or_default(deserializer)?;
+    Ok(items
+        .into_iter()
+        .filter_map(|item| serde_json::from_value::<T>(item).ok())
+        .collect())
+}
+
+/// Reads labels, and leaves out those whose value is no text. Anything but an object counts as empty.
+fn text_values<'de, D>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error>
+where
+    D: Deserializer<'de>,
+{
+    let labels: BTreeMap<String, Value> = or_default(deserializer)?;
+    let texts = labels
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value.as_str()?.to_owned())));
+    Ok(texts.collect())
 }
 
 /// An object with its known fields, and with all its JSON. A comparison of the JSON also notices a change
@@ -81,14 +108,14 @@ pub(crate) struct Service {
 pub(crate) struct ServiceSpec {
     #[serde(deserialize_with = "or_default")]
     pub(crate) name: String,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "text_values")]
     pub(crate) labels: BTreeMap<String, String>,
     #[serde(deserialize_with = "or_default")]
     pub(crate) mode: Mode,
     #[serde(deserialize_with = "or_default")]
     pub(crate) task_template: TaskSpec,
     /// Older versions of the API have the networks here, and newer ones in the task's template.
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) networks: Vec<AnyObject>,
     #[serde(deserialize_with = "or_default")]
     pub(crate) endpoint_spec: PortList,
@@ -117,7 +144,7 @@ pub(crate) struct Replicated {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct PortList {
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) ports: Vec<Port>,
 }
 
@@ -158,7 +185,7 @@ pub(crate) struct TaskSpec {
     pub(crate) restart_policy: TaskRestartPolicy,
     #[serde(deserialize_with = "or_default")]
     pub(crate) placement: Placement,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) networks: Vec<AnyObject>,
 }
 
@@ -167,7 +194,7 @@ pub(crate) struct TaskSpec {
 pub(crate) struct ContainerSpec {
     #[serde(deserialize_with = "or_default")]
     pub(crate) image: String,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) mounts: Vec<MountSpec>,
     #[serde(deserialize_with = "or_default")]
     pub(crate) healthcheck: Option<HealthCheck>,
@@ -178,7 +205,7 @@ pub(crate) struct ContainerSpec {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct HealthCheck {
     /// The command. `["NONE"]` turns the image's check off.
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) test: Vec<String>,
     #[serde(rename = "Interval", deserialize_with = "or_default")]
     pub(crate) interval_ns: u64,
@@ -229,7 +256,7 @@ pub(crate) enum RestartCondition {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Placement {
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) constraints: Vec<String>,
     /// For each machine. 0 for no limit.
     #[serde(deserialize_with = "or_default")]
@@ -387,14 +414,14 @@ pub(crate) struct InspectedContainer {
     pub(crate) host_config: HostConfig,
     #[serde(deserialize_with = "or_default")]
     pub(crate) state: ContainerState,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) mounts: Vec<InspectedMount>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ContainerConfig {
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "text_values")]
     pub(crate) labels: BTreeMap<String, String>,
 }
 
@@ -406,7 +433,7 @@ pub(crate) struct HostConfig {
     /// Set by `docker run --rm`.
     #[serde(deserialize_with = "or_default")]
     pub(crate) auto_remove: bool,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) mounts: Vec<MountSpec>,
 }
 
@@ -474,9 +501,9 @@ pub(crate) struct InspectedMount {
 pub(crate) struct Image {
     #[serde(deserialize_with = "or_default")]
     pub(crate) id: Option<String>,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) repo_tags: Vec<String>,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "fitting_items")]
     pub(crate) repo_digests: Vec<String>,
 }
 
@@ -525,6 +552,19 @@ mod tests {
         assert_eq!(task.slot, None);
         assert_eq!(task.desired_state, TaskState::Other);
         assert_eq!(task.status.state, TaskState::Running);
+    }
+
+    #[test]
+    fn an_odd_item_spoils_no_other() {
+        let container: InspectedContainer = serde_json::from_value(json!({
+            "Config": { "Labels": { "odd": null, "plain": "text" } },
+            "Mounts": [null, { "Source": "/data", "RW": true }],
+        }))
+        .unwrap();
+        assert_eq!(container.config.labels.len(), 1);
+        assert_eq!(container.config.labels["plain"], "text");
+        assert_eq!(container.mounts.len(), 1);
+        assert!(container.mounts[0].is_writable);
     }
 
     #[test]

@@ -161,8 +161,9 @@ impl DockerSocket {
 
     /// Returns the tags, digests and ids of the images on this machine, for [`crate::has_image`].
     pub async fn image_names(&self) -> Result<Vec<String>, DockerError> {
-        let images: Vec<api::Image> = self.get("/images/json").await?;
-        Ok(images.iter().flat_map(images::names).collect())
+        // An item that is `null` must not hide the other images.
+        let images: Vec<Option<api::Image>> = self.get("/images/json").await?;
+        Ok(images.iter().flatten().flat_map(images::names).collect())
     }
 
     /// Sets a node's availability to `active`, `pause` or `drain`. The same update replaces the labels of an
