@@ -16,7 +16,7 @@ use bramble_cluster::client::wire::WireError;
 use bramble_daemon::parse_swarm_report;
 use bramble_proto::{SwarmLookRequest, SwarmRemoveRequest};
 use bramble_status::MemberStatus;
-use bramble_swarm::{NodeSwarmReport, SwarmPeers};
+use bramble_swarm::{NoReport, NodeSwarmReport, SwarmPeers};
 
 use crate::command::{admin, all_nodes};
 
@@ -70,7 +70,7 @@ impl SwarmPeers for Daemons<'_> {
                     ))),
                     Err(error) => Err(error.into()),
                 }
-                .map_err(|error| error.to_string()),
+                .map_err(|error| NoReport(error.to_string())),
             });
         Ok(reports.collect())
     }

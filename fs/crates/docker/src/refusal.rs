@@ -7,7 +7,7 @@
 
 use bramble_backend::BackendError;
 use bramble_posix::FsError;
-use bramble_volumes::{OPTIONS, VolumesError};
+use bramble_volumes::{OPTIONS, OptionError, VolumesError};
 use serde_json::{Value, json};
 
 use super::tree::DirectoryError;
@@ -27,7 +27,7 @@ pub(super) enum Refusal {
     BadRequest(String),
     /// An option is unknown or has an invalid value.
     #[error("{}", with_options(.0))]
-    BadOption(String),
+    BadOption(OptionError),
     /// Containers use the volume.
     #[error(
         "volume {volume} is in use on {users}: first remove the containers that use it. If there are none, \
@@ -86,9 +86,10 @@ impl Refusal {
 }
 
 /// Appends all options with their descriptions, unless the message has them already.
-fn with_options(message: &str) -> String {
+fn with_options(error: &OptionError) -> String {
+    let message = error.to_string();
     if OPTIONS.iter().all(|(_, takes)| message.contains(takes)) {
-        return message.to_owned();
+        return message;
     }
     let known: Vec<String> = OPTIONS
         .iter()

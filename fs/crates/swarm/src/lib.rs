@@ -38,7 +38,7 @@ pub use docker::{Docker, DockerError, DrainOrigin, JoinTokens, SwarmNode, SwarmS
 pub use docker_client::runs::{TaskRestart, TaskVerdict};
 pub use docker_client::{DEFAULT_SOCKET, DockerSocket, is_service_stopped, pid_file};
 pub use enrolment::enroll::{Enroll, EnrollLock, RECORD_NAME, SwarmPeers, SwarmRegister};
-pub use enrolment::rules::{NodeSwarmReport, SwarmReport};
+pub use enrolment::rules::{NoReport, NodeSwarmReport, SwarmReport};
 pub use enrolment::{managers, rules};
 pub use images::has_image;
 pub use paths::bind_mounts::find_bind_mount;

@@ -53,8 +53,8 @@ pub use holders::EXCLUSIVE_LABEL;
 pub use moment::TakenSnapshots;
 pub use node_commits::{COMMIT_WAIT_MAX, CommitAnswer, CommitRequest, MissCause, MissedNode};
 pub use options::{
-    ALL_VOLUMES_OPTION, LABEL_OPTION_PREFIX, OPTIONS, parse_change, parse_options, take_exclusive,
-    take_schedule,
+    ALL_VOLUMES_OPTION, LABEL_OPTION_PREFIX, OPTIONS, OptionError, parse_change, parse_options,
+    take_exclusive, take_schedule,
 };
 pub use parts::{
     BACKUP_SNAPSHOT_NAME, PartSearch, PartVersion, RestoreSource, RestoreTarget, SiteMoment, contains_any,
@@ -62,7 +62,7 @@ pub use parts::{
 pub use request::NewVolume;
 pub use restore::{RestorePart, Restored};
 pub use schedule::{
-    INITIAL_SCHEDULE, ScheduleChoice, SnapshotScheduler, expiring_snapshots, initial_records,
+    INITIAL_SCHEDULE, ScheduleChoice, ScheduleError, SnapshotScheduler, expiring_snapshots, initial_records,
     is_initial_schedule_record,
 };
 pub use service::{Nodes, OpenFileSearch, Removal, Volumes, VolumesError, VolumesParts};

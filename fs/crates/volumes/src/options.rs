@@ -52,8 +52,8 @@ pub const OPTIONS: [(&str, &str); 10] = [
 ];
 
 /// Why an option is refused. The texts are for the user.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum OptionError {
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum OptionError {
     #[error("the option {0} is given twice")]
     Repeated(String),
     #[error("there is no option {:?}. The options are: {}", .0, described_options())]
@@ -80,13 +80,6 @@ pub(super) enum OptionError {
     ReservedPath(String),
 }
 
-/// Callers in other crates pass the refusal on as text.
-impl From<OptionError> for String {
-    fn from(error: OptionError) -> Self {
-        error.to_string()
-    }
-}
-
 /// Collects options under their names in lower case.
 pub(super) fn with_plain_names(
     given: &BTreeMap<String, String>,
@@ -102,21 +95,21 @@ pub(super) fn with_plain_names(
 
 /// Takes the option `snapshots` out of the given ones, and parses it. A schedule is no part of the volume's
 /// own record.
-pub fn take_schedule(given: &mut BTreeMap<String, String>) -> Result<Option<ScheduleChoice>, String> {
+pub fn take_schedule(given: &mut BTreeMap<String, String>) -> Result<Option<ScheduleChoice>, OptionError> {
     let choice = given
         .remove("snapshots")
         .map(|value| value.parse::<ScheduleChoice>());
-    Ok(choice.transpose().map_err(OptionError::Schedule)?)
+    choice.transpose().map_err(OptionError::Schedule)
 }
 
 /// Takes the option `exclusive` out of the given ones, and parses it. It is stored as a label.
-pub fn take_exclusive(given: &mut BTreeMap<String, String>) -> Result<Option<bool>, String> {
+pub fn take_exclusive(given: &mut BTreeMap<String, String>) -> Result<Option<bool>, OptionError> {
     let value = given.remove("exclusive");
-    Ok(value.map(|value| parse_bool("exclusive", &value)).transpose()?)
+    value.map(|value| parse_bool("exclusive", &value)).transpose()
 }
 
 /// Parses the options for a new volume.
-pub fn parse_options(given: &BTreeMap<String, String>) -> Result<VolumeOptions, String> {
+pub fn parse_options(given: &BTreeMap<String, String>) -> Result<VolumeOptions, OptionError> {
     let mut options = VolumeOptions::default();
     let mut limits = ProjectLimits::default();
     for (name, value) in given {
@@ -130,7 +123,7 @@ pub fn parse_options(given: &BTreeMap<String, String>) -> Result<VolumeOptions, 
             "path" => options.path = parse_path(value)?,
             "replicas" => options.replicas = Some(parse::count(value).map_err(named)?),
             "keep" => options.keep = parse_bool(name, value)?,
-            _ => return Err(OptionError::Unknown(name.clone()).into()),
+            _ => return Err(OptionError::Unknown(name.clone())),
         }
     }
     options.limits = limits;
@@ -138,14 +131,14 @@ pub fn parse_options(given: &BTreeMap<String, String>) -> Result<VolumeOptions, 
 }
 
 /// Parses changes of an existing volume. The value `none` removes a limit.
-pub fn parse_change(given: &BTreeMap<String, String>) -> Result<VolumeChange, String> {
+pub fn parse_change(given: &BTreeMap<String, String>) -> Result<VolumeChange, OptionError> {
     let mut change = VolumeChange::default();
     for (name, value) in given {
         match name.as_str() {
             "size" => change.bytes = Some(size_limit(value)?),
             "inodes" => change.inodes = Some(limit(name, value, parse::count)?),
             "keep" => change.keep = Some(parse_bool(name, value)?),
-            _ => return Err(OptionError::Unchangeable(name.clone()).into()),
+            _ => return Err(OptionError::Unchangeable(name.clone())),
         }
     }
     Ok(change)
@@ -223,7 +216,7 @@ fn parse_path(value: &str) -> Result<String, OptionError> {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<VolumeOptions, String> {
+    fn parse(text: &str) -> Result<VolumeOptions, OptionError> {
         let pairs = text.split(',').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let given: BTreeMap<String, String> = pairs.map(|(k, v)| (k.into(), v.into())).collect();
@@ -254,6 +247,7 @@ mod tests {
             assert!(
                 bytes(size)
                     .unwrap_err()
+                    .to_string()
                     .contains(&format!("did you mean {size}G?"))
             );
         }
@@ -266,12 +260,17 @@ mod tests {
         assert_eq!(change("size", "1G").unwrap().bytes, Some(1 << 30));
         assert_eq!(change("keep", "false").unwrap().keep, Some(false));
         assert!(change("size", "0").is_err());
-        assert!(change("uid", "1").unwrap_err().contains("size, inodes and keep"));
+        assert!(
+            change("uid", "1")
+                .unwrap_err()
+                .to_string()
+                .contains("size, inodes and keep")
+        );
     }
 
     #[test]
     fn what_makes_no_sense_is_refused_with_what_there_is() {
-        let unknown = parse("sise=10G").unwrap_err();
+        let unknown = parse("sise=10G").unwrap_err().to_string();
         assert!(
             OPTIONS.iter().all(|(name, _)| unknown.contains(name)),
             "{unknown}"
@@ -301,7 +300,7 @@ mod tests {
             "keep=perhaps",
             "inodes=0",
         ] {
-            let error = parse(wrong).unwrap_err();
+            let error = parse(wrong).unwrap_err().to_string();
             let name = wrong.split('=').next().unwrap();
             assert!(error.contains(name) || error.contains("size"), "{wrong}: {error}");
         }

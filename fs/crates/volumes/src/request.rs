@@ -10,7 +10,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{NO_PROJECT, ROOT_INO, Reader, VolumeError, VolumeOptions};
 
 use super::options::with_plain_names;
-use super::{ScheduleChoice, VolumesError, parse_options, take_exclusive, take_schedule};
+use super::{OptionError, ScheduleChoice, VolumesError, parse_options, take_exclusive, take_schedule};
 
 /// The valid options for a new volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct NewVolume {
 }
 
 impl NewVolume {
-    pub fn parse(given: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn parse(given: &BTreeMap<String, String>) -> Result<Self, OptionError> {
         let mut given = with_plain_names(given)?;
         let schedule = take_schedule(&mut given)?;
         let exclusive = take_exclusive(&mut given)?.unwrap_or(false);
@@ -45,7 +45,8 @@ impl NewVolume {
     pub(super) fn resolve(mut self, reader: &Reader, mount: &Path) -> Result<VolumeOptions, VolumesError> {
         if let Some(given) = &self.given_path {
             let path = BTreeMap::from([("path".into(), below_mount(reader, mount, given)?.into())]);
-            self.options.path = parse_options(&path).map_err(VolumeError::BadOption)?.path;
+            let parsed = parse_options(&path).map_err(|error| VolumeError::BadOption(error.to_string()))?;
+            self.options.path = parsed.path;
         }
         Ok(self.options)
     }

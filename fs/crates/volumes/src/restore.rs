@@ -283,7 +283,8 @@ impl Volumes {
                 labels,
                 ..
             } => {
-                let new = NewVolume::parse(options).map_err(VolumeError::BadOption)?;
+                let new =
+                    NewVolume::parse(options).map_err(|error| VolumeError::BadOption(error.to_string()))?;
                 let options = new.resolve(&reader, &self.parts.mount)?;
                 self.creation(name, options, labels.clone(), copy).await
             }

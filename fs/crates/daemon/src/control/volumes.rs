@@ -18,8 +18,8 @@ use bramble_posix::FsError;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{CommitChangesRequest, QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
 use bramble_volumes::{
-    ADOPTED_LABEL, ALL_VOLUMES_OPTION, CommitRequest, DockerAccess, LABEL_OPTION_PREFIX, NewVolume, Removal,
-    RestorePart, Volumes, VolumesError, parse_change, take_exclusive, take_schedule,
+    ADOPTED_LABEL, ALL_VOLUMES_OPTION, CommitRequest, DockerAccess, LABEL_OPTION_PREFIX, NewVolume,
+    OptionError, Removal, RestorePart, Volumes, VolumesError, parse_change, take_exclusive, take_schedule,
 };
 use raftstore::meta::{OUTSIDE_NAME, ProjectLimits, TreeSource};
 use serde::Serialize;
@@ -105,6 +105,10 @@ impl MountChanges for VolumesSlot {
     }
 }
 
+fn bad_option(error: OptionError) -> WireError {
+    WireError::Refused(error.to_string())
+}
+
 fn refused(error: VolumesError) -> WireError {
     match error {
         // The cluster has failed, not the request. After `NotNow`, the command checks whether the majority is
@@ -172,7 +176,7 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
 
 /// Creates a volume. With a source, it is a clone of that volume or snapshot.
 async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, WireError> {
-    let options = NewVolume::parse(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
+    let options = NewVolume::parse(&request.options.into_iter().collect()).map_err(bad_option)?;
     let labels = request.labels.into_iter().collect();
     let volume = request.source_volume;
     let source = match (volume.is_empty(), request.source_snapshot) {
@@ -191,7 +195,7 @@ async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, Wire
 /// Changes a volume. The same message also carries four special changes, which are tested first.
 async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError> {
     let mut given: BTreeMap<_, _> = request.options.into_iter().collect();
-    let schedule = take_schedule(&mut given).map_err(WireError::Refused)?;
+    let schedule = take_schedule(&mut given).map_err(bad_option)?;
 
     // `--all`: the default schedule of snapshots.
     if request.name.is_empty() && given.remove(ALL_VOLUMES_OPTION).is_some() {
@@ -238,8 +242,8 @@ async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError>
         return json(&labelled.await.map_err(refused)?);
     }
 
-    let exclusive = take_exclusive(&mut given).map_err(WireError::Refused)?;
-    let change = parse_change(&given).map_err(WireError::Refused)?;
+    let exclusive = take_exclusive(&mut given).map_err(bad_option)?;
+    let change = parse_change(&given).map_err(bad_option)?;
     if let Some(is_wanted) = exclusive {
         volumes
             .set_exclusive(&request.name, is_wanted)
@@ -307,7 +311,7 @@ async fn quota(volumes: &Volumes, request: QuotaSet) -> Result<String, WireError
         )));
     }
 
-    let change = parse_change(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
+    let change = parse_change(&request.options.into_iter().collect()).map_err(bad_option)?;
     let limits = ProjectLimits {
         bytes: change.bytes.unwrap_or(0),
         inodes: change.inodes.unwrap_or(0),

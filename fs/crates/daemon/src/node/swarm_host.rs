@@ -235,7 +235,7 @@ impl LocalDocker for SwarmHost {
             // An earlier request has removed it.
             return Ok(());
         };
-        rules::may_remove(&nodes, node).map_err(WireError::Refused)?;
+        rules::may_remove(&nodes, node).map_err(|why| WireError::Refused(why.to_string()))?;
 
         tracing::info!(
             node = node.id,

@@ -26,8 +26,14 @@ pub struct NodeSwarmReport {
     /// Whether the node is a voter of the cluster.
     pub votes: bool,
     /// The report, or why there is none.
-    pub report: Result<SwarmReport, String>,
+    pub report: Result<SwarmReport, NoReport>,
 }
+
+/// Why a node's daemon has given no report. The text comes from the connection to it, whose types of errors
+/// this crate does not know.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct NoReport(pub String);
 
 /// A machine's state in Swarm, and what the machine knows about the Swarm.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -320,7 +326,7 @@ fn remove(via: &str, report: &SwarmReport, dead: &SwarmNode) -> EnrollStep {
             via: via.to_owned(),
             dead: dead.clone(),
         },
-        Err(why) => EnrollStep::Refuse(why),
+        Err(why) => EnrollStep::Refuse(why.to_string()),
     }
 }
 
@@ -329,15 +335,38 @@ fn is_gone(node: &SwarmNode) -> bool {
     node.is_down && !(node.is_manager && node.is_reachable)
 }
 
+/// Why a machine stays in the Swarm. The texts are for the administrator.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RemovalRefusal {
+    #[error("{hostname} ({id}) was not removed from the Swarm: it is running at {address}")]
+    Running {
+        hostname: String,
+        id: String,
+        address: String,
+    },
+    /// The numbers count the other managers.
+    #[error(
+        "{hostname} ({id}) was not removed from the Swarm: without it {reachable} of {managers} managers would be \
+         reachable and {needed} are needed, so the Swarm would stop. Bring the other managers back first"
+    )]
+    TooFewManagers {
+        hostname: String,
+        id: String,
+        reachable: usize,
+        managers: usize,
+        needed: usize,
+    },
+}
+
 /// Checks that the Swarm of `nodes` can do without `node`: it is down, and a majority of the other managers
 /// is reachable.
-///
-/// # Errors
-/// Why not, in words for the administrator.
-pub fn may_remove(nodes: &[SwarmNode], node: &SwarmNode) -> Result<(), String> {
-    let name = format!("{} ({}) was not removed from the Swarm", node.hostname, node.id);
+pub fn may_remove(nodes: &[SwarmNode], node: &SwarmNode) -> Result<(), RemovalRefusal> {
     if !is_gone(node) {
-        return Err(format!("{name}: it is running at {}", node.address));
+        return Err(RemovalRefusal::Running {
+            hostname: node.hostname.clone(),
+            id: node.id.clone(),
+            address: node.address.clone(),
+        });
     }
     if !node.is_manager {
         return Ok(());
@@ -353,11 +382,13 @@ pub fn may_remove(nodes: &[SwarmNode], node: &SwarmNode) -> Result<(), String> {
         .count();
     let needed = others.len() / 2 + 1;
     if reachable < needed {
-        return Err(format!(
-            "{name}: without it {reachable} of {} managers would be reachable and {needed} are needed, so the Swarm would \
-             stop. Bring the other managers back first",
-            others.len()
-        ));
+        return Err(RemovalRefusal::TooFewManagers {
+            hostname: node.hostname.clone(),
+            id: node.id.clone(),
+            reachable,
+            managers: others.len(),
+            needed,
+        });
     }
     Ok(())
 }

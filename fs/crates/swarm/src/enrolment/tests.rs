@@ -227,7 +227,7 @@ impl SwarmPeers for SimulatedMachine {
         let view = |name: &String| {
             let machine = &state.machines[name];
             if machine.is_off {
-                return Err("cannot connect".to_owned());
+                return Err(NoReport("cannot connect".to_owned()));
             }
             if machine.is_silent {
                 return Ok(SwarmReport {
@@ -268,7 +268,7 @@ impl SwarmPeers for SimulatedMachine {
         let swarm = state.machines[via].swarm.clone().unwrap();
         let nodes = state.swarms.get_mut(&swarm).unwrap();
         let node = nodes.iter().find(|node| node.id == node_id).unwrap();
-        rules::may_remove(nodes, node).map_err(anyhow::Error::msg)?;
+        rules::may_remove(nodes, node)?;
         nodes.retain(|node| node.id != node_id);
         Ok(())
     }

@@ -27,5 +27,4 @@ pub(super) use ledger::{SnapshotLedger, SnapshotOrigin};
 pub(super) use records::ScheduleTable;
 pub use records::{INITIAL_SCHEDULE, initial_records, is_initial_schedule_record};
 pub use scheduler::SnapshotScheduler;
-pub use value::ScheduleChoice;
-pub(super) use value::ScheduleError;
+pub use value::{ScheduleChoice, ScheduleError};
