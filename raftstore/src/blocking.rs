@@ -13,7 +13,8 @@ pub fn in_place<T>(call: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     match flavor {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(call),
-        // Outside of a runtime, no task needs this thread. In one with a single thread, none can take over.
+        // Outside of a runtime, no task needs this thread. In a runtime of the flavour `CurrentThread`, no
+        // other thread can take over. So the daemon uses `MultiThread`, with one worker.
         _ => call(),
     }
 }

@@ -29,7 +29,7 @@ const SAMPLE_DISTANCE_BYTES: usize = 17;
 /// bytes have 156, give or take 5.
 const RANDOM_VALUES_MIN: usize = 135;
 
-/// See [`StoredSize::weighted`].
+/// Limits count at least the decoded size divided by this. See [`StoredSize::weighted`].
 const DECODED_BYTES_PARTS: u64 = 4;
 
 /// A pool of decoders for all threads. So a read seldom has to create one, and no idle thread keeps one in

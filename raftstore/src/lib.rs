@@ -6,8 +6,8 @@
 //!
 //! 1. A change of the filesystem is a [`meta::Op`]. A node wraps it in a [`meta::Proposal`], which Raft
 //!    replicates as one log entry. The entry can also carry *payload*, the data of small writes.
-//! 2. Each node appends the entry to its [`journal::Journal`], the write-ahead log, and syncs it. This is the
-//!    only sync that the entry's commit waits for.
+//! 2. Each node appends the entry to its [`journal::Journal`], the write-ahead log, and syncs it. The entry's
+//!    commit waits for the sync of no other file.
 //! 3. Once a majority has the entry, the [`StateMachine`] passes it to the [`meta::MetaStore`], which turns
 //!    it into changed rows. That depends only on the state and the entry, so all nodes get the same rows.
 //! 4. The rows go into a key-value [`kv::Engine`], which flushes them in the background. A [`meta::Reader`]

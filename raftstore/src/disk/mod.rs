@@ -70,8 +70,8 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>>;
     /// Names in a directory, sorted. `NotFound` if there is no such directory.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Creates a directory and its parents. They are durable when this returns, without a [`Disk::sync_dir`]
-    /// of the parents.
+    /// Creates a directory and its parents. Those that were missing are durable when this returns, without a
+    /// [`Disk::sync_dir`] of the parents.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;

@@ -2,7 +2,7 @@
 //!
 //! Most methods are one system call. The longer ones deal with the kernel's page cache: they evict bytes so
 //! that a read really tests the device, or read only what is cached so that the caller never waits for the
-//! device. These are hints. Their errors are ignored, and no promise of durability rests on them.
+//! device. Those methods are hints. Their errors are ignored, and no promise of durability rests on them.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};

@@ -77,8 +77,8 @@ impl Cache {
     }
 }
 
-/// Memory of the operations in a batch. It is counted in addition to the encoded size, because an operation
-/// can take four times as much in memory as it does encoded.
+/// Memory of the operations in an entry that carries a batch of them. It is counted in addition to the
+/// encoded size, because an operation can take four times as much in memory as it does encoded.
 fn items_bytes(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(proposal) => match &proposal.op {
@@ -90,6 +90,7 @@ fn items_bytes(entry: &Entry) -> usize {
 }
 
 /// Takes the payload, the file data of small writes, out of an entry. The journal stores the two separately.
+/// (openraft also says `payload`, for all contents of an entry.)
 pub(super) fn take_payload(entry: &mut Entry) -> bytes::Bytes {
     match &mut entry.payload {
         EntryPayload::Normal(proposal) => std::mem::take(&mut proposal.payload),

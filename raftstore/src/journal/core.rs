@@ -1,6 +1,7 @@
-//! The state in memory that the journal's callers and its two threads share, under one lock. Callers add
-//! records to `Core::queue`. The *writer* thread writes and syncs them. The *preparer* thread provides empty
-//! segments (the journal's files) for the writer. Nobody holds the lock during a read, write or sync.
+//! The state in memory that the callers of the journal (the write-ahead log) and its two threads share, under
+//! one lock. Callers add records to `Core::queue`. The *writer* thread writes and syncs them. The *preparer*
+//! thread provides empty segments (the journal's files) for the writer. Nobody holds the lock during a read,
+//! write or sync.
 //!
 //! A segment goes round three lists of `Core`:
 //!
@@ -14,7 +15,8 @@
 //!
 //! Invariants:
 //!
-//! - An entry that is not on the device yet stays in the cache, because readers can find it nowhere else.
+//! - An entry of the log that is not on the device yet stays in the cache, because readers can find it
+//!   nowhere else.
 //! - A free segment is not overwritten while a reader still holds it.
 //! - Once `Core::failure` is set, it stays, and all waiting and later changes fail with it.
 
@@ -77,8 +79,9 @@ pub(super) struct Core {
     pub(super) queue: VecDeque<Queued>,
     /// Bytes of the queued records, and of those being written.
     pub(super) pending_bytes: usize,
-    /// Number of queued *cuts*: truncations and purges. `log` has already dropped their entries, but a crash
-    /// would bring those back. So the writer releases no segment while this is above 0.
+    /// Number of queued *cuts*: truncations, which drop the newest entries, and purges, which drop the
+    /// oldest. `log` has already dropped their entries, but a crash would bring those back. So the writer
+    /// releases no segment while this is above 0.
     pub(super) queued_cuts: usize,
     /// The ticket of the next appended entry. It never falls, so it also shows whether anything was appended.
     pub(super) next_ticket: u64,
@@ -206,7 +209,7 @@ impl Core {
     }
 
     /// Drops purged entries from the cache, and then the oldest ones until it has at most `bytes_max` bytes.
-    /// Entries that are not on the device yet stay.
+    /// An entry that is not on the device yet stays, unless it is purged.
     pub(super) fn trim_cache(&mut self, bytes_max: usize) {
         while let Some(first) = self.cache.first() {
             let pending = self
@@ -246,8 +249,8 @@ impl Core {
         self.free.remove(at)
     }
 
-    /// Takes a free segment that is surplus, or too small for reuse, and returns its slot. If a reader still
-    /// uses the file, it stays open after its removal.
+    /// Takes a free segment that is surplus, or smaller than new segments, and returns its slot, so that the
+    /// caller deletes the file. If a reader still uses the file, it stays open after its removal.
     pub(super) fn take_surplus(&mut self, options: &JournalOptions) -> Option<u32> {
         let small = self
             .free

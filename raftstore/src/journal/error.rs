@@ -7,12 +7,12 @@ use super::StoreIdentity;
 use crate::disk;
 
 /// An error of the journal. A correct caller never gets [`JournalError::TooLarge`] or
-/// [`JournalError::NotConsecutive`]. All other errors mean that this node cannot take part in the cluster in
-/// its present state.
+/// [`JournalError::NotConsecutive`]. If the read of a payload (the file data in an entry) fails, other nodes
+/// still have it. All other errors mean that this node cannot take part in the cluster in its present state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JournalError {
-    /// Acknowledged records are lost or changed. A power cut does not cause this. The node must rejoin with
-    /// an empty store and a new id.
+    /// Acknowledged records are lost or changed. A power cut does not cause this. Unless only the read of a
+    /// payload has found it, the node must rejoin with an empty store and a new id.
     #[error(
         "the journal is damaged in {segment} at byte {offset}: {detail}; \
          take this node out of the cluster and let it join again with an empty store"
@@ -44,12 +44,11 @@ pub enum JournalError {
         /// The expected store.
         expected: StoreIdentity,
     },
-    /// The store must have a journal, but there is none.
+    /// The store must have a journal, but there is none in this directory.
     #[error(
         "there is no journal in {0}, but this store had one: if it is lost, \
          let this node join again with an empty store"
     )]
-    /// The store must have a journal, but there is none in this directory.
     Missing(String),
     /// The device failed while the journal was opened or read.
     #[error("the journal cannot {what}: {error}")]
@@ -59,13 +58,11 @@ pub enum JournalError {
         /// The system's error.
         error: String,
     },
-    /// A write or sync failed earlier. Since then, the contents of the device are unknown. So the journal
-    /// accepts no more changes.
+    /// The write or sync that the text names has failed earlier. Since then, the contents of the device are
+    /// unknown. So the journal accepts no more changes.
     #[error(
         "the journal stopped after its device failed to {0}: check the device, then start the node again"
     )]
-    /// This write or sync has failed earlier. Since then, the contents of the device are unknown. So the
-    /// journal accepts no more changes.
     Poisoned(String),
     /// The current segment is full, and the device has no free space for another one.
     #[error("the journal is full and its device has no room for another segment ({0}): free some space")]

@@ -13,7 +13,8 @@
 //!
 //! Segment files are overwritten in place without being cleared, so old frames lie behind the newest one. A
 //! file's *slot* is the number in its name, and each use of a file has a unique *generation*. Both go into
-//! the checksums of frames and records, so the leftovers of an earlier use fail their checks.
+//! the checksums of frames and records, so the leftovers of an earlier use fail their checks. A frame's
+//! header also has the generation itself, in case 32 bits of a checksum match by chance.
 //!
 //! All numbers are little-endian. This module does no I/O. Its decoders take any bytes without a panic.
 
@@ -27,7 +28,7 @@ use crate::compression::CODEC_ZSTD;
 pub(super) const BLOCK_BYTES: u64 = 4096;
 /// The version that this release writes, and the newest one that it reads.
 pub(super) const FORMAT_VERSION: u32 = 1;
-/// One sector, so that a power cut leaves all or nothing of the header.
+/// One sector, the least that a device writes at once.
 pub(super) const SEGMENT_HEADER_BYTES: usize = 512;
 /// Offset of a segment's first frame.
 pub(super) const FRAMES_OFFSET: u64 = BLOCK_BYTES;
@@ -289,9 +290,9 @@ impl RecordKind {
 pub(super) struct RecordHeader {
     pub(super) kind: RecordKind,
     pub(super) body_bytes: u32,
-    /// Size of the payload in the record.
-    pub(super) payload_bytes: u32,
-    /// Size of a compressed payload after decoding.
+    /// Size of the payload in the record, where it may be compressed.
+    pub(super) stored_payload_bytes: u32,
+    /// Size of a compressed payload after decoding. `None` if the payload is not compressed.
     pub(super) decoded_bytes: Option<u32>,
     /// Log index of an entry, otherwise 0.
     pub(super) index: u64,
@@ -349,7 +350,7 @@ pub(super) fn decode_record(bytes: &[u8], seed: ChecksumSeed) -> Option<Record<'
     let header = RecordHeader {
         kind: RecordKind::from_code(head[4])?,
         body_bytes: u32_at(head, 8)?,
-        payload_bytes: u32_at(head, 12)?,
+        stored_payload_bytes: u32_at(head, 12)?,
         // Byte 5 is the payload's codec, and 0 means that it is not compressed.
         decoded_bytes: match (head[5], u32_at(head, 20)?) {
             (0, _) => None,
@@ -361,7 +362,7 @@ pub(super) fn decode_record(bytes: &[u8], seed: ChecksumSeed) -> Option<Record<'
 
     let body_end = RECORD_HEADER_BYTES.checked_add(header.body_bytes as usize)?;
     let body = bytes.get(RECORD_HEADER_BYTES..body_end)?;
-    let payload = bytes.get(body_end..body_end.checked_add(header.payload_bytes as usize)?)?;
+    let payload = bytes.get(body_end..body_end.checked_add(header.stored_payload_bytes as usize)?)?;
 
     // The first checksum covers the rest of the header and the body, and the second one the stored payload.
     let intact =

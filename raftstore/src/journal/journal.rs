@@ -1,12 +1,12 @@
 //! The interface of the journal, the write-ahead log with Raft's entries and votes. openraft changes the log
 //! through `LogStore`. The daemon reads the statistics, and says which payload (file data in an entry) is
-//! still needed. The methods that read entries are in `read.rs`.
+//! still needed. The methods that read entries are in `read.rs`. The journal's files are called *segments*.
 //!
 //! Each change takes the same path. Under one lock, it updates the log in memory and queues a record. Then it
 //! queues a completion, a callback that the writer thread calls once all records before it are synced. So:
 //!
 //! - Readers see a change at once, but its caller is told of success only when it is durable. The exception
-//!   is `purge`, because a lost purge is harmless.
+//!   is `purge`, which drops the oldest entries: a crash that undoes it only leaves a longer log.
 //! - Records reach the device in the order of the calls.
 //! - Appends wait while too many bytes are queued, so a slow device cannot fill the memory.
 //! - After a failed write or sync, the journal is *poisoned*: all waiting and later changes fail.
@@ -38,9 +38,9 @@ use crate::raft::{Entry, LogId, Vote};
 
 /// Raft's log and votes, and the payload of entries, on a device. See the [module](super).
 ///
-/// Methods that change the journal are async, and return once the change is durable. [`Journal::append`]
-/// returns earlier. They need no particular runtime. Only one caller at a time may change the journal, as
-/// openraft does. Any number may read it.
+/// Methods that change the log or the vote are async, and return once the change is durable.
+/// [`Journal::append`] and usually [`Journal::purge`] return earlier. They need no particular runtime. Only
+/// one caller at a time may change the journal, as openraft does. Any number may read it.
 pub struct Journal {
     pub(super) shared: Arc<SharedJournal>,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -53,7 +53,8 @@ impl Journal {
     /// # Errors
     /// [`JournalError::Damaged`] if acknowledged records may be lost. [`JournalError::NewerVersion`] if a
     /// later release wrote the journal. [`JournalError::OtherStore`] if it belongs to another store.
-    /// [`JournalError::Io`] if the device fails. The journal's contents are unchanged in all these cases.
+    /// [`JournalError::Io`] if the device fails. The recorded entries and the vote are unchanged in all these
+    /// cases.
     pub fn open(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
@@ -150,7 +151,7 @@ impl Journal {
                 term,
                 location: RecordLocation::Pending(ticket),
                 body_bytes: length(body.len())?,
-                payload_bytes: length(payload.len())?,
+                decoded_payload_bytes: length(payload.len())?,
                 // Known only once the writer has compressed the payload.
                 stored_payload_bytes: 0,
             };
@@ -173,7 +174,8 @@ impl Journal {
         put_payload(&mut entry, payload.clone());
 
         let bytes = record_bytes(body.len(), payload.len());
-        // A segment also needs space for its header, its seal, a frame header and the state record.
+        // A segment needs one block for its header, and one for the seal that ends it. The entry may also
+        // have to share the first frame with that frame's header and the record of the log's state.
         let bytes_max = usize::try_from(self.shared.options.segment_bytes - 2 * BLOCK_BYTES)
             .unwrap_or(usize::MAX)
             - FRAME_HEADER_BYTES
@@ -194,6 +196,7 @@ impl Journal {
             {
                 let core = self.shared.lock();
                 core.check_open()?;
+                // With a limit of 0, `max(1)` still admits an append when nothing is pending.
                 if core.pending_bytes < self.shared.options.pending_bytes_max.max(1) {
                     return Ok(());
                 }
@@ -282,6 +285,7 @@ impl Journal {
                 .purged
                 .is_none_or(|purged| purged.index < upto.index)
             {
+                // Ask before the purge removes the entry.
                 let has_entry = core.log.has(upto);
                 let trusted_end = core.log.trusted_end(upto);
                 let body = encode(&PurgeBody { upto, trusted_end })?;
@@ -297,13 +301,14 @@ impl Journal {
                 }
             }
         }
+
         self.sync().await
     }
 
     /// Records that the cluster has committed this entry, and so all entries before it. The journal does not
     /// write this at once, but with the next frame. [`Journal::payload`] returns the payload of committed
-    /// entries only. So a node must call this at its start with the last entry that its state machine has
-    /// applied.
+    /// entries only. In a running node, Raft calls this through `LogStore`. Code that applies entries without
+    /// Raft must call it by itself.
     pub fn note_committed(&self, id: LogId) {
         let mut core = self.shared.lock();
         if core.log.note_committed(id) && core.committed.is_none_or(|known| known.index < id.index) {
@@ -337,8 +342,8 @@ impl Journal {
         (core.bounds().purged, core.log.last())
     }
 
-    /// Compresses the payloads of later entries. A release that knows no compression could not read them, so
-    /// the caller must first make sure that no such release will open this store again.
+    /// Lets the writer compress the payloads of later entries. A release that knows no compression could not
+    /// read them, so the caller must first make sure that no such release will open this store again.
     pub fn start_compression(&self) {
         self.shared.compresses.store(true, Ordering::Relaxed);
     }
@@ -437,8 +442,9 @@ impl Journal {
         }
     }
 
-    /// Writes and syncs all queued records, writes the mark of a clean shutdown, and ends the threads.
-    /// Blocks. Later changes fail with [`JournalError::Closed`]. A second call does nothing.
+    /// Writes and syncs all queued records, writes the mark of a clean shutdown, and ends the threads. If the
+    /// device fails, or is too full for a segment that they need, the queued changes fail instead. Blocks.
+    /// Later changes fail with [`JournalError::Closed`]. A second call does nothing.
     pub fn shutdown(&self) {
         self.shared.lock().closing = true;
         self.shared.work.notify_all();

@@ -1,19 +1,21 @@
-//! The journal's index in memory: the term, size and location of each entry of Raft's log. It does no I/O.
-//! The running journal changes it with each call, and recovery rebuilds it with the same methods.
+//! What the journal (the write-ahead log) knows in memory about Raft's log: the term, size and location of
+//! each entry. It does no I/O. The running journal changes it with each call, and recovery rebuilds it with
+//! the same methods.
 //!
-//! It also decides which segments (the journal's files) are still needed. Each use of a segment is a
-//! *generation*, and the index counts the entries that it keeps in each one. Those before the oldest
-//! generation with an entry can be reused.
+//! It also decides which *segments*, the journal's files, are still needed. A segment is overwritten again
+//! and again, and gets a new, higher number each time, its *generation*. [`Log`] counts the entries that it
+//! keeps in each generation. All segments before the oldest generation with an entry can be reused.
 //!
-//! An entry can carry *payload*, the data of small writes, which files refer to by the entry's index. A file
-//! may still do so when Raft purges the entry. So a purged entry is *retained*, and keeps its segment, until
-//! the *low watermark* passes it: the index below which no file uses payload.
+//! An entry has a *body*, the serialised change, and can carry *payload*, the data of small writes. The
+//! users' files refer to that data by the entry's index, and may still do so when Raft *purges* the entry,
+//! which drops it from the beginning of the log. So a purged entry is *retained*, and keeps its segment,
+//! until the *low watermark* passes it: the index below which no user's file refers to payload.
 //!
 //! Invariants:
 //!
 //! - Only the payload of a committed entry is handed out or retained. An uncommitted entry may differ from
-//!   the one that the cluster has committed at that index, so a file would get wrong bytes.
-//! - `used` counts exactly those entries of `entries` and `retained` that are on the device.
+//!   the one that the cluster has committed at that index, so a reader would get wrong bytes.
+//! - `generations` counts exactly those entries of `entries` and `retained` that are on the device.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -42,8 +44,8 @@ pub(super) struct EntryInfo {
     pub(super) term: u64,
     pub(super) location: RecordLocation,
     pub(super) body_bytes: u32,
-    /// Size of the payload after decoding.
-    pub(super) payload_bytes: u32,
+    /// Size of the payload without compression.
+    pub(super) decoded_payload_bytes: u32,
     /// Size of the payload on the device, where it may be compressed. 0 while the entry is pending.
     pub(super) stored_payload_bytes: u32,
 }
@@ -55,14 +57,14 @@ impl EntryInfo {
             term,
             location,
             body_bytes: header.body_bytes,
-            payload_bytes: header.decoded_bytes.unwrap_or(header.payload_bytes),
-            stored_payload_bytes: header.payload_bytes,
+            decoded_payload_bytes: header.decoded_bytes.unwrap_or(header.stored_payload_bytes),
+            stored_payload_bytes: header.stored_payload_bytes,
         }
     }
 
     /// Size in memory and on the network.
     pub(super) fn bytes(&self) -> usize {
-        self.body_bytes as usize + self.payload_bytes as usize
+        self.body_bytes as usize + self.decoded_payload_bytes as usize
     }
 }
 
@@ -82,12 +84,12 @@ pub(super) struct Log {
     /// Payload below this index is not needed.
     low_watermark: u64,
     /// The entries in `entries` and `retained` that each generation contains.
-    used: BTreeMap<u64, GenerationUse>,
+    generations: BTreeMap<u64, GenerationEntries>,
 }
 
 /// Number, decoded size and highest index of the entries in a generation.
 #[derive(Debug, Clone, Copy, Default)]
-struct GenerationUse {
+struct GenerationEntries {
     count: u64,
     decoded_bytes: u64,
     last_index: u64,
@@ -126,13 +128,14 @@ impl Log {
         if index < self.bounds.first || index >= self.bounds.next {
             return None;
         }
+        // Count from the end, because the first entries can be missing during recovery.
         let from_end = usize::try_from(self.bounds.next - index).ok()?;
         self.entries.get(self.entries.len().checked_sub(from_end)?)
     }
 
     pub(super) fn push(&mut self, index: u64, info: EntryInfo) -> Result<(), JournalError> {
         self.bounds.push(index)?;
-        self.count_use(index, &info);
+        self.count_entry(index, &info);
         self.entries.push_back(info);
         Ok(())
     }
@@ -142,7 +145,8 @@ impl Log {
         let before = self.bounds.next;
         self.bounds.truncate_after(last);
 
-        // Bounds that are not anchored have been reset, because the truncation has left no entry.
+        // If the truncation has emptied a log that was never purged, the bounds are no longer *anchored*:
+        // they have been reset to 0, so that the next entry may have any index. All entries go then.
         let dropped = if self.bounds.anchored {
             before - self.bounds.next
         } else {
@@ -153,7 +157,7 @@ impl Log {
             .len()
             .saturating_sub(usize::try_from(dropped).unwrap_or(usize::MAX));
         for info in self.entries.split_off(keep) {
-            self.uncount_use(&info);
+            self.uncount_entry(&info);
         }
     }
 
@@ -175,21 +179,24 @@ impl Log {
             .is_some_and(|info| info.term == id.leader_id.term)
     }
 
-    /// Removes entries up to `upto`, but keeps the payload of those below `trusted_end`.
+    /// Removes entries up to `upto`. It retains those with payload whose index is below `trusted_end` (see
+    /// [`Log::trusted_end`]), and not below the low watermark.
     pub(super) fn purge(&mut self, upto: LogId, trusted_end: u64) {
         let mut index = self.bounds.next - self.entries.len() as u64;
         while index <= upto.index
             && let Some(info) = self.entries.pop_front()
         {
-            if info.payload_bytes > 0 && index < trusted_end && index >= self.low_watermark {
+            if info.decoded_payload_bytes > 0 && index < trusted_end && index >= self.low_watermark {
                 self.retained.push_back((index, info));
             } else {
-                self.uncount_use(&info);
+                self.uncount_entry(&info);
             }
             index += 1;
         }
 
         self.bounds.purge(upto);
+        // Raft purges only up to a committed index. This exposes no doubtful payload, because the loop has
+        // retained no entry from `trusted_end` on.
         self.committed_end = self.committed_end.max(self.bounds.first);
     }
 
@@ -209,7 +216,7 @@ impl Log {
             && index < self.low_watermark
         {
             self.retained.pop_front();
-            self.uncount_use(&info);
+            self.uncount_entry(&info);
         }
     }
 
@@ -238,11 +245,11 @@ impl Log {
             info.location = location;
             info.stored_payload_bytes = stored_payload_bytes;
             let info = *info;
-            self.count_use(index, &info);
+            self.count_entry(index, &info);
         }
     }
 
-    /// Returns a committed entry whose payload is kept, even if it was purged.
+    /// Returns the entry at `index` if it is known to be committed, and is in the log or retained.
     pub(super) fn payload_info(&self, index: u64) -> Option<&EntryInfo> {
         if index >= self.committed_end {
             return None;
@@ -262,7 +269,7 @@ impl Log {
 
     /// The oldest generation that contains an entry.
     pub(super) fn oldest_generation(&self) -> Option<u64> {
-        self.used.keys().next().copied()
+        self.generations.keys().next().copied()
     }
 
     /// The oldest index whose payload or entry is kept.
@@ -273,7 +280,8 @@ impl Log {
         }
     }
 
-    /// After recovery: the first index without an entry, if one is missing.
+    /// After recovery: the log's first index, if the replay has not found all entries within the bounds. Only
+    /// the first ones can be missing.
     pub(super) fn first_missing(&self) -> Option<u64> {
         let at_hand = self.entries.len() as u64;
         (self.bounds.next - self.bounds.first != at_hand).then_some(self.bounds.first)
@@ -281,33 +289,33 @@ impl Log {
 
     /// The highest index that the oldest generation has ever contained.
     pub(super) fn oldest_generation_last_index(&self) -> Option<u64> {
-        self.used.values().next().map(|used| used.last_index)
+        self.generations.values().next().map(|counts| counts.last_index)
     }
 
     /// Decoded size of the entries on the device, and of the payloads that are kept.
     pub(super) fn decoded_bytes(&self) -> u64 {
-        self.used.values().map(|used| used.decoded_bytes).sum()
+        self.generations.values().map(|counts| counts.decoded_bytes).sum()
     }
 
-    /// Adds an entry to the use of its generation. A pending entry counts only once it has a location.
-    fn count_use(&mut self, index: u64, info: &EntryInfo) {
+    /// Adds an entry to the counts of its generation. A pending entry counts only once it has a location.
+    fn count_entry(&mut self, index: u64, info: &EntryInfo) {
         if let RecordLocation::At { generation, .. } = info.location {
-            let used = self.used.entry(generation).or_default();
-            used.count += 1;
-            used.decoded_bytes += info.bytes() as u64;
-            used.last_index = used.last_index.max(index);
+            let counts = self.generations.entry(generation).or_default();
+            counts.count += 1;
+            counts.decoded_bytes += info.bytes() as u64;
+            counts.last_index = counts.last_index.max(index);
         }
     }
 
-    /// Removes an entry from the use of its generation, and forgets a generation without entries.
-    fn uncount_use(&mut self, info: &EntryInfo) {
+    /// Removes an entry from the counts of its generation, and forgets a generation without entries.
+    fn uncount_entry(&mut self, info: &EntryInfo) {
         if let RecordLocation::At { generation, .. } = info.location
-            && let Some(used) = self.used.get_mut(&generation)
+            && let Some(counts) = self.generations.get_mut(&generation)
         {
-            used.count -= 1;
-            used.decoded_bytes -= info.bytes() as u64;
-            if used.count == 0 {
-                self.used.remove(&generation);
+            counts.count -= 1;
+            counts.decoded_bytes -= info.bytes() as u64;
+            if counts.count == 0 {
+                self.generations.remove(&generation);
             }
         }
     }

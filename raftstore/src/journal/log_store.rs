@@ -5,8 +5,9 @@
 //! the vote is durable, and the callback of `append` runs only when the entries are.
 //!
 //! The unusual part is `entries_stream`, from which openraft feeds the state machine. All entries of that
-//! stream are in memory at once, and they can carry file data. So the stream has only placeholders, and the
-//! state machine reads the real entries in small pieces with `read_committed_entries`.
+//! stream are in memory at once, and they can carry file data. So the stream has a blank placeholder for each
+//! *proposal*, an entry that changes the filesystem, and the state machine reads the real entries in small
+//! pieces with `read_committed_entries`.
 
 use std::fmt::Debug;
 use std::io;
@@ -147,7 +148,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     /// The journal saves the commit index only with its next write. That is enough, because openraft needs it
-    /// only as a hint.
+    /// only as a hint: after a crash, the leader tells it again what is committed.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
             self.committed_end

@@ -13,7 +13,8 @@
 //! - **Reused files.** Frames go into *segments*, files of a fixed size. On ext4, the sync of a growing file,
 //!   or of blocks from `fallocate`, also commits ext4's own journal. The sync of overwritten blocks does not.
 //!   So a second thread fills each segment with zeros in advance, and the journal overwrites it again and
-//!   again. Each use of a file is a *generation*, with a new number.
+//!   again. Each use of a file is a *generation*, with a new number. A segment ends with a *seal*, a frame
+//!   that names the next generation. It costs a second sync, once for each segment.
 //! - **Payload can outlive its entry.** Raft *purges* old entries from its log, but files may still refer to
 //!   their payload. The journal keeps it until the daemon raises the *payload low watermark*, the log index
 //!   below which no file uses any payload.
@@ -23,7 +24,8 @@
 //! - A change is acknowledged only after the sync of its frame. ([`Journal::purge`] describes one exception.)
 //! - A frame is written only after the previous one is durable, and frames are numbered without gaps. So only
 //!   the last frame can be incomplete after a power cut. Recovery ([`Journal::open`]) ignores such a *torn
-//!   tail*, and reports a bad frame before it as [`JournalError::Damaged`].
+//!   tail*, and reports a bad frame before it as [`JournalError::Damaged`]. Later damage to the very last
+//!   frame looks like a torn tail, and goes unnoticed.
 //! - A segment is reused only after a durable frame says that it is no longer needed.
 //! - A failed write or sync of a frame stops the journal for good. The kernel may have dropped the unwritten
 //!   pages, so the success of a second sync would prove nothing.

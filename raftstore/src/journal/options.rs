@@ -28,8 +28,9 @@ impl fmt::Display for StoreIdentity {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalOptions {
     /// Size of new segments: a multiple of 4 KiB from 64 KiB to 1 GiB. Existing segments keep their size.
+    /// Smaller ones are deleted once they are free.
     pub segment_bytes: u64,
-    /// Maximum size of one write to the device. A larger record is written alone.
+    /// Maximum size of the records that are written and synced together. A larger record is written alone.
     pub batch_bytes_max: usize,
     /// Appends wait while at least this many bytes have not reached the device.
     pub pending_bytes_max: usize,

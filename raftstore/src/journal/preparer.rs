@@ -1,4 +1,5 @@
-//! The journal's preparer thread, which keeps empty segments ready for the writer thread.
+//! The preparer thread of the journal (the write-ahead log), which keeps empty segments ready for the writer
+//! thread.
 //!
 //! A *segment* is a file that the journal overwrites in place. A new one must first be filled with zeros,
 //! which is slow, and no append should wait for that. Even a reused one needs a synced header with a new
@@ -31,11 +32,12 @@ use crate::disk::{Space, is_full, is_unreadable};
 
 /// How long to wait before another attempt on a full device.
 const RETRY: Duration = Duration::from_secs(1);
-/// The journal creates extra segments only if at least one part in this many of the device is free.
+/// The journal creates *extra* segments, those for `segments_min`, only if more than one part in this many of
+/// the device is free.
 const AHEAD_FREE_PART: u64 = 8;
 
-/// After this many consecutive segments that the device cannot write, the journal treats the device as
-/// failed.
+/// The journal retires this many segments in a row that the device cannot write. At the next one, it treats
+/// the device as failed.
 const UNWRITABLE_MAX: u32 = 3;
 
 enum Task {
@@ -104,7 +106,8 @@ pub(super) fn run(shared: &SharedJournal) {
                 );
                 unwritable += 1;
 
-                // Only a reused file is left to retire. `SegmentFiles::create` has retired a new one.
+                // `SegmentFiles::create` retires a new file if it cannot fill it. If only the header of a new
+                // file has failed, that file stays unused until the next start.
                 if let Some(Err(error)) = reused.map(|slot| shared.files.set_aside(slot)) {
                     return shared.poison(format!("{what}: {error}"));
                 }

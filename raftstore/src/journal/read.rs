@@ -1,10 +1,11 @@
-//! Reads from the running journal: Raft entries for replication and the state machine, and an entry's
-//! *payload* (the data of small writes) for reads of files.
+//! Reads from the running journal (the write-ahead log): Raft entries for replication and the state machine,
+//! and an entry's *payload* (the data of small writes) for reads of files.
 //!
 //! A read has two steps, so that a slow device never blocks the journal's lock. Under the lock, it *finds*
-//! each entry: in the cache, or at an offset in a segment file. Without the lock, it *fetches* the bytes and
-//! verifies their checksums. In between it holds an `Arc` of the segment, and the journal does not reuse a
-//! segment that is held. So a purge between the two steps is harmless.
+//! each entry: in the cache of the newest entries, or at an offset in a *segment*, one of the journal's
+//! reusable files. Without the lock, it *fetches* the bytes and verifies their checksums. In between it holds
+//! an `Arc` of the segment, and the journal does not reuse a segment that is held. So it is harmless if Raft
+//! *purges* the entry between the two steps, which drops it from the log. `Core` is the state under the lock.
 //!
 //! Damage in an entry that Raft wants makes the node's log unreliable, which [`Journal::poisoned`] reports.
 //! Damage that a read of a payload finds is only counted and returned, because other nodes have that payload.
@@ -35,8 +36,8 @@ pub(super) enum Found {
 
 impl Journal {
     /// Returns the log's entries in `range`, in order and without gaps. If `range` starts before the log, the
-    /// result starts with the log's first entry. It has at least one entry if there is any, and then as many
-    /// as fit into `bytes_max`.
+    /// result starts with the log's first entry. It has at least one entry if the log has any in `range`, and
+    /// then as many as fit into `bytes_max`.
     ///
     /// # Errors
     /// [`JournalError::Damaged`] if a record is not intact. [`JournalError::Io`] if the device fails.
@@ -49,7 +50,7 @@ impl Journal {
         let shared = Arc::clone(&self.shared);
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => runtime
-                .spawn_blocking(move || fetch(&shared, found))
+                .spawn_blocking(move || read_found(&shared, found))
                 .await
                 .map_err(|error| JournalError::Io {
                     what: "read".into(),
@@ -74,19 +75,23 @@ impl Journal {
             match (core.cache.get(index), core.stored(index, info)) {
                 (Some(entry), _) => found.push(Found::Cached(Box::new(entry.clone()))),
                 (None, Some(stored)) => found.push(stored),
+                // This does not happen: an entry of the log stays in the cache until it is in a segment.
                 (None, None) => break,
             }
         }
         found
     }
 
+    /// The second step of [`Journal::read`], on the caller's thread.
     pub(super) fn fetch(&self, found: Vec<Found>) -> Result<Vec<Entry>, JournalError> {
-        fetch(&self.shared, found)
+        read_found(&self.shared, found)
     }
 
     /// Returns the payload of a committed entry, even if the entry was purged. It is empty if the entry has
     /// no payload. Returns `None` if the journal does not have the payload any more, or does not know that
-    /// the entry is committed (see [`Journal::note_committed`]). Blocks, and verifies bytes from the device.
+    /// the entry is committed (see [`Journal::note_committed`]). It also returns `None` for the moment in
+    /// which an entry is purged, but its record is not written yet. Blocks, and verifies bytes from the
+    /// device.
     ///
     /// # Errors
     /// [`JournalError::Damaged`] if the record is not intact. Other nodes still have the payload.
@@ -97,7 +102,7 @@ impl Journal {
             let Some(info) = core.log.payload_info(index) else {
                 return Ok(None);
             };
-            if let Some(payload) = core.cached_payload(index) {
+            if let Some(payload) = core.payload_in_cache(index) {
                 return Ok(Some(payload));
             }
             core.stored(index, info)
@@ -122,10 +127,12 @@ impl Journal {
     pub fn cached_payload(&self, index: u64) -> Option<Bytes> {
         let core = self.shared.lock();
         core.log.payload_info(index)?;
-        core.cached_payload(index)
+        core.payload_in_cache(index)
     }
 
-    /// Whether the journal has the payload of this entry. Does not read from the device.
+    /// Whether the journal keeps the payload of this entry, and knows that the entry is committed. Does not
+    /// read from the device. So [`Journal::payload`] can still find damage, or a record that is not written
+    /// yet.
     #[must_use]
     pub fn has_payload(&self, index: u64) -> bool {
         self.shared.lock().log.payload_info(index).is_some()
@@ -134,15 +141,19 @@ impl Journal {
 
 impl Core {
     /// The payload of an entry that is cached and not purged. The caller checks that it is committed.
-    fn cached_payload(&self, index: u64) -> Option<Bytes> {
+    fn payload_in_cache(&self, index: u64) -> Option<Bytes> {
         self.log.info(index)?;
+
+        // openraft calls all contents of an entry its `payload`. The file data is the `payload` of a
+        // proposal.
         match &self.cache.get(index)?.payload {
             EntryPayload::Normal(proposal) => Some(proposal.payload.clone()),
             _ => Some(Bytes::new()),
         }
     }
 
-    /// Where an entry's record is, if it is on the device.
+    /// Where an entry's record is, if it is on the device. A *generation* is the number of a segment until
+    /// its next reuse, and `live` has the segments that are still needed.
     pub(super) fn stored(&self, index: u64, info: &EntryInfo) -> Option<Found> {
         let RecordLocation::At { generation, offset } = info.location else {
             return None;
@@ -157,8 +168,8 @@ impl Core {
     }
 }
 
-/// The second step of [`Journal::read`]: reads and decodes the entries that are not cached. Blocks.
-fn fetch(shared: &SharedJournal, found: Vec<Found>) -> Result<Vec<Entry>, JournalError> {
+/// Reads and decodes the entries that are not cached. Blocks.
+fn read_found(shared: &SharedJournal, found: Vec<Found>) -> Result<Vec<Entry>, JournalError> {
     let entry = |found| match found {
         Found::Cached(entry) => Ok(*entry),
         Found::Stored {
@@ -173,6 +184,7 @@ fn fetch(shared: &SharedJournal, found: Vec<Found>) -> Result<Vec<Entry>, Journa
                     format!("entry {index} cannot be decoded: {error:?}"),
                 )
             })?;
+            // The record has the payload apart from the rest of the entry.
             put_payload(&mut entry, payload);
             Ok(entry)
         }),
@@ -181,6 +193,7 @@ fn fetch(shared: &SharedJournal, found: Vec<Found>) -> Result<Vec<Entry>, Journa
     let result = found.into_iter().map(entry).collect();
     count_damage(shared, &result);
     if let Err(error @ JournalError::Damaged { .. }) = &result {
+        // This sets `Journal::poisoned`.
         shared.report(error);
     }
     result

@@ -3,8 +3,8 @@
 //!
 //! The journal's directory has *segments*, files that are overwritten in place. A file's *slot* is the number
 //! in its name and says nothing about order. Each use of a file has a higher *generation*, which is in its
-//! header. A segment holds *frames*, groups of records with one sync each, and ends with a *seal*, a frame
-//! that names the next generation. Recovery has four steps:
+//! header. A segment holds *frames*, groups of records with one sync each, and all but the newest end with a
+//! *seal*, a frame that names the next generation. Recovery has four steps:
 //!
 //! 1. **Survey** all files by their header and their first frame.
 //! 2. **Select** the needed ones. The last intact frame of the newest generation names the oldest needed
@@ -18,7 +18,8 @@
 //! - No file changes before all needed segments are found intact. So a refused journal can still be salvaged.
 //! - Whatever recovery returns is durable, because Raft will acknowledge it to other nodes.
 //! - If the files suggest that there was a journal, a blank one never replaces it. The node would forget its
-//!   vote and the entries that it has acknowledged.
+//!   vote and the entries that it has acknowledged. Files that are gone, or whose headers read as zeros,
+//!   suggest nothing. So a node that has run before sets `JournalOptions::must_exist`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -46,7 +47,7 @@ pub struct Recovery {
     /// There was no journal, so this is a new one.
     pub blank: bool,
     /// The last run ended during a write, and recovery has dropped the incomplete frame. The journal had not
-    /// acknowledged it to any caller.
+    /// acknowledged it to any caller. (Later damage to the very last frame can look the same.)
     pub torn_tail: Option<TornTail>,
     /// Frames that were replayed.
     pub frames: u64,
@@ -84,7 +85,8 @@ struct Candidate {
 
 /// How a segment file begins.
 enum Head {
-    /// With zeros: the file was never used.
+    /// With zeros, as a file that was never used does. If damage has cleared the header of a needed segment,
+    /// the replay misses that generation.
     Blank,
     /// With a valid header of this store.
     Segment(Arc<Segment>),
@@ -99,8 +101,8 @@ struct Survey {
     used: BTreeMap<u64, Arc<Segment>>,
     /// Segments with a valid header, but without frames.
     unused: Vec<Arc<Segment>>,
-    /// Slots of files without a usable header. If a file has frames, the offset and header of one of its
-    /// newest generation show whether it is needed.
+    /// Slots of files without a usable header. If such a file has frames, this also has the offset and header
+    /// of a frame with the highest generation in it. That generation shows whether the file is needed.
     bad: Vec<(u32, Option<(u64, FrameHeader)>)>,
     /// Files that were never used.
     blank: Vec<u32>,
@@ -166,6 +168,7 @@ pub(super) fn recover(files: &SegmentFiles, options: &JournalOptions) -> Result<
         .map(|segment| (segment.generation, segment))
         .collect();
     let mut core = new_core(replay.log, replay.vote, replay.committed, live, free, &survey);
+    // `tail` has the number of the next frame.
     core.frames = tail.sequence - 1;
     Ok(Recovered { core, tail, report })
 }
@@ -221,7 +224,9 @@ impl Survey {
                 if scan::frame_at(&segment, FRAMES_OFFSET)?.is_some() {
                     self.used.insert(segment.generation, segment);
                 } else if let Some((offset, _)) = scan::find_later(&segment, FRAMES_OFFSET + 1, 0)? {
-                    // A second frame is written only after the first is durable, so no crash has torn the first.
+                    // The search has begun at the second block for frames, and has accepted any frame number.
+                    // A second frame is written only after the first is durable, so no crash has torn the
+                    // first.
                     let detail = format!("the first frame is not intact, but there is one at byte {offset}");
                     return Ok(Err(segment.damaged(FRAMES_OFFSET, detail)));
                 } else {
@@ -306,6 +311,7 @@ fn newest_frame(files: &SegmentFiles, candidate: &Candidate) -> io::Result<Optio
         match found {
             Some((offset, _)) => {
                 newest = found;
+                // The search rounds this up to the next block.
                 from = offset + 1;
             }
             None => return Ok(newest),
@@ -408,6 +414,7 @@ fn create_journal(
     options: &JournalOptions,
     mut survey: Survey,
 ) -> Result<Recovered, JournalError> {
+    // Nothing says which generations are needed, so all count.
     refuse_needed_bad_files(&survey, 0)?;
     if let Some((slot, _)) = survey.bad.first() {
         return Err(JournalError::Damaged {

@@ -2,9 +2,9 @@
 //! and vote in memory, and decides whether the journal is damaged. It only reads.
 //!
 //! A segment has *frames*, groups of records with one sync each, which are numbered across all segments. Its
-//! first record is the state that earlier segments have left, so the replay can start at any segment. It ends
-//! with a *seal*, a frame that names the next segment by its *generation*, a number that rises with each use
-//! of a file.
+//! first record is the state that earlier segments have left, so the replay can start at any segment. Each
+//! but the newest ends with a *seal*, a frame that names the next segment by its *generation*, a number that
+//! rises with each use of a file.
 //!
 //! A frame that is not intact is either a *torn tail*, which a crash has interrupted and nobody has
 //! acknowledged, or damage to acknowledged records. The order of the writer's steps tells them apart:
@@ -14,8 +14,8 @@
 //! - It seals a segment after the next segment's first frame is durable, and before it writes a second. So a
 //!   seal without that segment is damage. A missing seal is damage unless only that one frame follows.
 //!
-//! Damage to the very last frame looks like a torn tail, and goes unnoticed. After a clean shutdown, that
-//! frame has no records.
+//! Damage to the very last frame looks like a torn tail, and goes unnoticed. So a clean shutdown writes a
+//! last frame without records, if the segment has space for one.
 
 use std::sync::Arc;
 
@@ -87,6 +87,7 @@ impl Replay {
                 let (last_frame_offset, last_frame) = end
                     .last
                     .ok_or_else(|| segment.damaged(FRAMES_OFFSET, "it holds no frame"))?;
+                // The writer begins a second frame only after the seal of the previous segment is durable.
                 if end.frames > 1 {
                     reseal_at = None;
                 }
@@ -178,6 +179,7 @@ impl ReplayState {
                 return Err(segment.damaged(end.offset, detail));
             }
 
+            // A seal uses up no number. It has that of the next segment's first frame.
             if frame.header.kind == FrameKind::Seal {
                 let seal = SealBody::decode(frame.body())
                     .ok_or_else(|| segment.damaged(end.offset, "the seal is malformed"))?;
@@ -312,7 +314,8 @@ impl ReplayState {
             return Ok(None);
         };
 
-        // This is the header of the bad frame itself. That frame is torn, unless yet another one follows.
+        // A header with the expected number is that of the bad frame itself. That frame is torn, unless yet
+        // another one follows. (The search rounds `later + 1` up to the next block.)
         if header.sequence == self.next_sequence {
             match find_later(segment, later + 1, self.next_sequence + 1)? {
                 Some(found) => (later, header) = found,

@@ -1,9 +1,9 @@
 //! Reads what is still intact in a damaged journal (the write-ahead log), for the offline recovery of files
 //! from a store. A running node never uses this.
 //!
-//! Normal recovery refuses a journal with a gap. This module instead tries every block of every segment file,
-//! and keeps each Raft entry of a *frame* (a group of records that was written at once) whose checksums are
-//! right. It skips a file without a valid header of this store, and it writes nothing.
+//! Normal recovery refuses a journal with a gap. This module instead tries every block of every *segment* (a
+//! file of the journal), and keeps each Raft entry of a *frame* (a group of records that was written at once)
+//! whose checksums are right. It skips a file without a valid header of this store, and it writes nothing.
 //!
 //! It ignores the records of truncations and purges, and does not know what was committed. If an index occurs
 //! twice, the entry that was written later counts, because Raft has replaced the earlier one with it.
@@ -142,7 +142,7 @@ impl Salvage {
         self.entries.contains_key(&index)
     }
 
-    /// An entry with its payload, if it can be read. Blocks.
+    /// An entry with its *payload*, the file data of small writes, if it can be read. Blocks.
     #[must_use]
     pub fn entry(&self, index: u64) -> Option<Entry> {
         let kept = self.entries.get(&index)?;

@@ -1,4 +1,5 @@
-//! Finds frames in the journal's segment files, for recovery and salvage. The files may contain any bytes.
+//! Finds frames in the *segments*, the files of the journal (the write-ahead log), for its recovery and for
+//! the salvage of a damaged one. The files may contain any bytes.
 //!
 //! A *frame* is a group of records that was written at once, and begins at a multiple of 4 KiB. Files are
 //! reused, so they also contain old frames. Each use has a number, its *generation*, which is in each frame's

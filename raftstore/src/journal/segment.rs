@@ -1,4 +1,5 @@
-//! The journal's segment files: creating, reusing and removing them, and reading an entry from one.
+//! The segment files of the journal (the write-ahead log): creating, reusing and removing them, and reading
+//! an entry from one.
 //!
 //! A segment is a file of a fixed size, which the journal overwrites in place, so that a sync never has to
 //! save a new length or new blocks. Its *slot* is the number in its name. Each use of the file is a
@@ -6,9 +7,9 @@
 //!
 //! 1. `create` fills it with zeros under the name `unfinished`, syncs it, and renames it. So a file with a
 //!    segment's name is always complete.
-//! 2. `begin` writes and syncs a header with a new generation. The old frames stay in the file, but are
-//!    invalid from then on, because their checksums depend on the generation. Each reuse repeats only this
-//!    step.
+//! 2. `begin` writes and syncs a header with a new generation. The old *frames*, the groups of records that
+//!    were synced together, stay in the file, but are invalid from then on, because their checksums depend on
+//!    the generation. Each reuse repeats only this step.
 //! 3. `discard` deletes a surplus file, and `set_aside` retires one with a bad sector.
 
 use std::io;
@@ -30,7 +31,8 @@ use crate::disk::{Disk, DiskFile, Open, is_unreadable};
 /// most.
 const ZEROS_BYTES: usize = 1 << 20;
 /// Size of each write within a piece. The kernel may cache a file in folios (groups of pages) as large as the
-/// writes that have filled it. Each append walks through all blocks of its folio, so large ones slow it down.
+/// writes that have filled it. For each later append, the kernel walks through all blocks of its folio, so
+/// large ones slow it down.
 const FOLIO_BYTES_MAX: usize = 64 << 10;
 
 /// One generation of a segment file: from the writing of its header until the file is reused. Readers keep an
@@ -74,8 +76,8 @@ impl Segment {
     }
 
     /// Reads the record of entry `index` at `offset`, and passes it to `decode` together with its
-    /// decompressed payload. A record that fails its checksums, or has another index or other sizes than
-    /// `info`, is damage.
+    /// decompressed *payload*, the file data that the entry carries. A record that fails its checksums, or
+    /// has another index or other sizes than `info`, is damage.
     pub(super) fn read_entry<T>(
         &self,
         index: u64,

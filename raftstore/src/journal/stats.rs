@@ -1,5 +1,6 @@
 //! The statistics of the journal (the write-ahead log). `status` shows them, and the daemon decides by them
-//! when to purge Raft's log and when to move payload into chunks.
+//! when to *purge* Raft's log, which drops its oldest entries, and when to move payload into chunks, the
+//! lasting form of file data.
 //!
 //! A *segment* is one of the journal's reusable files. *Payload* is the data of small writes in a log entry.
 //! The journal keeps it even after the entry's purge, until the *low watermark* says that no file uses it.
@@ -11,9 +12,10 @@ use crate::compression::{DecodedSize, StoredSize};
 /// Whether there is free space for another segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpaceCondition {
-    /// A segment is ready or being prepared.
+    /// No attempt to prepare a segment has met a full device since the last one was prepared.
     Ok,
-    /// The device is too full for another segment. Appends use up the existing segments, and then wait.
+    /// The device was too full for another segment. While that lasts, appends use up the existing segments,
+    /// and then wait.
     NoSpace {
         /// The system's error.
         error: String,

@@ -1,4 +1,6 @@
-//! The journal's writer thread, which makes queued records durable by group commit.
+//! The writer thread of the journal (the write-ahead log), which makes queued records durable by group
+//! commit. A *record* is one change of Raft's log: an entry, a vote, a truncation of the newest entries, or a
+//! purge of the oldest.
 //!
 //! A sync is slow, so concurrent callers must share one. In each round, the thread takes the records that
 //! have queued up, writes them as one *frame* (a checksummed run of whole blocks), syncs once, and calls the
@@ -41,9 +43,9 @@ pub(super) struct Tail {
     pub(super) offset: u64,
     /// Number of the next frame.
     pub(super) sequence: u64,
-    /// As in the last frame's header.
+    /// The oldest generation that the last frame calls needed.
     pub(super) oldest_generation: u64,
-    /// As in the last frame's header.
+    /// The last entry that a frame has called committed.
     pub(super) committed: Option<LogId>,
     /// The state after all frames so far.
     pub(super) state: HeadState,
@@ -226,8 +228,11 @@ impl Writer {
         // frame would undo them, and recovery would need the segments of their entries. So the frame releases
         // segments only if no such record is queued.
         if core.queued_cuts == 0 {
+            // The log counts only entries that are on the device. Those of this frame, and all later ones, go
+            // to the present segment or beyond it. So that segment is needed even if the log counts none.
             let present = next.as_ref().unwrap_or(&self.tail.segment).generation;
             oldest_generation = core.log.oldest_generation().unwrap_or(present);
+            // `core.log` can also know of committed entries that are still queued, and the state must not.
             state.committed_end = core.log.committed_end().min(state.bounds.next);
         }
 
@@ -308,7 +313,7 @@ impl Writer {
 
         if drained.next.is_some() {
             // Only after the sync: recovery takes a seal as proof that the next segment's first frame is
-            // durable.
+            // durable. `tail` still is the end of the old segment here.
             self.seal(segment.generation)?;
         }
 
@@ -327,7 +332,7 @@ impl Writer {
     /// Adds the records to `frame`. Each payload (file data in an entry) is compressed as a whole, because it
     /// is also read as a whole.
     fn push_records(&mut self, frame: &mut FrameBuilder, drained: &Drained) -> Vec<PushedRecord> {
-        // A frame takes a whole block, however small it is. So compression saves nothing if it fits into one.
+        // A frame takes at least one whole block. So compression saves nothing if the records fit into one.
         let can_shrink = (FRAME_HEADER_BYTES + drained.records_bytes) as u64 > BLOCK_BYTES;
         let compresses = can_shrink && self.shared.compresses.load(Ordering::Relaxed);
 
@@ -363,6 +368,7 @@ impl Writer {
     fn publish(&self, written: &[WrittenEntry], pending_bytes: usize) {
         let segment = &self.tail.segment;
         let mut core = self.shared.lock();
+        // `tail` already has the number of the next frame.
         core.frames = self.tail.sequence - 1;
         core.live.entry(segment.generation).or_insert_with(|| {
             self.shared.segment_begun.notify_one();

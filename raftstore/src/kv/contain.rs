@@ -64,7 +64,8 @@ pub(super) fn contain<T>(call: impl FnOnce() -> T) -> Result<T, Panicked> {
         }
     }
 
-    // Unwinding is safe here, because the caller does not use the engine after a panic.
+    // A panic can leave the engine half changed. That is safe, because the callers that read or write rows
+    // treat it as damage, after which the engine refuses all calls.
     catch_unwind(AssertUnwindSafe(|| {
         DEPTH.set(DEPTH.get() + 1);
         let _leave = Leave;

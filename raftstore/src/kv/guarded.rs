@@ -6,7 +6,8 @@
 //! - A panic of the engine's library becomes [`KvError::Damaged`], because some libraries panic on damaged
 //!   files.
 //! - The first failure *poisons* the engine: all later calls return it without reaching the engine. A full
-//!   device and an expired snapshot are no failures.
+//!   device is no failure. Nor is an *expired* snapshot, a view of the rows that the engine has given up
+//!   because too much has changed since.
 //! - A callback hears of that failure exactly once. Through it, the daemon learns that it must end.
 
 use std::sync::{Arc, OnceLock};
@@ -94,6 +95,9 @@ impl Engine for Guarded {
     fn flush(&self) -> Result<(), KvError> {
         self.poison.run(|| self.engine.flush())
     }
+
+    // The next three calls return only hints, and cannot report an error. After a panic they return a
+    // harmless value, and poison nothing.
 
     fn lacks_space(&self) -> bool {
         contain(|| self.engine.lacks_space()).unwrap_or(false)

@@ -1,9 +1,11 @@
 //! The key-value engines that hold a node's metadata as sorted rows, and the traits that they share. The
 //! state machine is the only writer: it writes the changes of Raft's log entries as a [`Batch`]. Any thread
-//! may [`Read`].
+//! may [`Read`]. A *snapshot* here is a view of the rows that later batches do not change.
 //!
-//! An fsync never waits for an engine. The journal already has each change, so the engine is only a copy that
-//! a node can rebuild, and flushes in the background. That needs these rules:
+//! The journal (the write-ahead log) already has each change, so the engine is only a copy that a node can
+//! rebuild. It *flushes*, which makes its batches durable, in the background. An application's fsync waits
+//! for that only if the flushes have fallen so far behind that the engine's memory is full. That needs these
+//! rules:
 //!
 //! - A power cut may remove an engine's newest batches, which the state machine then applies again from the
 //!   journal. It never removes a batch in the middle, or a part of one.
@@ -65,7 +67,7 @@ pub enum KvError {
     /// This binary does not know the store's version. The store is intact, so the node must not change it.
     #[error("the key-value store was written by another version of this program ({0}): run that version")]
     Unsupported(String),
-    /// Too much has changed since this snapshot was taken. Take another one.
+    /// Too much has changed since this snapshot was taken. Take another one. Only `sled` returns this.
     #[error("the snapshot has expired, because too much was changed while it was read")]
     SnapshotExpired,
 }
@@ -95,15 +97,17 @@ pub trait Read: Send + Sync {
     /// Returns the pairs in `range`, ascending, or descending if `reverse`. A scan needs a bounded amount of
     /// memory. It shows the state at the time of the call, even if there are writes while it runs.
     fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_>;
-    /// Like [`Read::scan`], but the scan owns its source.
+    /// Like [`Read::scan`], but the scan owns its source. The default reads in pages, which show one state
+    /// only if the source is a snapshot. So a source that can change must override it.
     fn scan_owned(self: Arc<Self>, range: KeyRange, reverse: bool) -> Scan<'static>
     where
         Self: 'static,
     {
         Box::new(scan::PagedScan::new(self, range, reverse))
     }
-    /// Takes a snapshot of the committed state, for several reads that must fit together. `None` if this
-    /// source needs none: it is a snapshot itself, or the caller is its only writer.
+    /// Takes a snapshot of the rows that Raft has committed, for several reads that must fit together. The
+    /// sources of `meta` that any thread reads override this. The default is `None`, for a source that needs
+    /// none: it is a snapshot itself, or the caller is its only writer.
     fn pin_committed(&self) -> Result<Option<Arc<dyn Read>>, KvError> {
         Ok(None)
     }

@@ -1,9 +1,12 @@
 //! A cache of recently read rows, in front of every key-value engine, of 2 MiB by default. It also remembers
 //! that a row does not exist.
 //!
-//! An engine looks a row up in several sorted files, and each step misses the processor's cache. One page of
-//! a website reads hundreds of rows. Only reads of single rows use this cache: snapshots go to the engine,
-//! and a scan can use neither this cache nor the filters of those files.
+//! An engine looks a row up in several sorted files, and each step misses the processor's cache. That adds
+//! up, because one page of a website reads hundreds of rows.
+//!
+//! Only `get` of the newest state uses this cache. Snapshots (views that later writes do not change) and
+//! scans go to the engine. So a scan costs much more than a `get`, the more so as it cannot skip files by
+//! their Bloom filters.
 //!
 //! The cache must never return a value that is older than the engine's, although readers run beside the one
 //! writer. Two rules ensure that:

@@ -14,7 +14,9 @@
 //! - Each engine has a row with its generation's number. So an engine that has lost its files, and would open
 //!   as an empty one, is recognised as damaged.
 //! - Damage that is found while the node runs leaves a marker file `damaged-N`. So the next start has the
-//!   state replaced, and does not run into the same damage again.
+//!   state replaced, and does not run into the same damage again. There are two exceptions: another version
+//!   of the binary ignores the marker, and a node that gets no other state may go on if it can read all rows
+//!   (`reopen_readable`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -123,6 +125,7 @@ impl StoreDir {
             .map_err(|error| location.error("create", &error))?;
 
         let current = location.read_current();
+        // Only damage can be repaired. After any other error, nothing in the directory may be removed.
         if let Err(error @ (KvError::Unsupported(_) | KvError::Io(_) | KvError::Full(_))) = current {
             return Err(error);
         }
@@ -510,7 +513,7 @@ impl StoreLocation {
     }
 }
 
-/// Copies all pairs except the generation's number.
+/// Copies all pairs except the row with the generation's number, because `to` has its own.
 fn copy(from: &dyn Read, to: &dyn Engine) -> Result<(), KvError> {
     let mut batch = Batch::default();
     let mut bytes = 0;

@@ -1,8 +1,9 @@
 //! Encodes and decodes the frames of a Raft snapshot, in which one node sends all its metadata to another.
 //!
-//! A snapshot is a header frame, any number of frames with key-value pairs, and an end frame with totals.
-//! Each frame is `kind (1 byte) | number (4) | body | crc32 of all that (4)`, with little-endian numbers. The
-//! checksum detects a changed frame, and the number a lost, repeated or reordered one.
+//! A snapshot is a header frame, any number of frames with key-value pairs, and an end frame with the
+//! *totals*: the number of all pairs, and of their bytes. Each frame is
+//! `kind (1 byte) | number (4) | body | crc32 of all that (4)`, with little-endian numbers. The checksum
+//! detects a changed frame, and the number a lost, repeated or reordered one.
 //!
 //! The decoder takes any bytes without a panic. The receiver (`receiver.rs`) checks what spans several
 //! frames: the order of their kinds, the order of the keys, and the totals.
@@ -13,7 +14,7 @@ use super::SnapshotError;
 use crate::kv::Pair;
 use crate::raft::SnapshotMeta;
 
-/// Maximum size of a frame. Only a frame with a single pair may be larger.
+/// The sender fills a frame up to this size. A pair that does not fit even alone gets a larger frame.
 pub const FRAME_BYTES_MAX: usize = 256 << 10;
 /// The receiver refuses larger frames.
 const ACCEPTED_BYTES_MAX: usize = 2 << 20;

@@ -8,8 +8,8 @@
 //!
 //! - The receiver's current state stays untouched until the new one is complete, verified and durable. Only
 //!   then is there a [`ReceivedSnapshot`] to install.
-//! - The frames do not depend on the kind of engine, and the same rows always give the same frames. So nodes
-//!   also use them to compare their states by a checksum.
+//! - The frames do not depend on the kind of engine, and the same rows always give the same frames after the
+//!   header. So nodes also use them to compare their states by a checksum.
 //!
 //! `docs/FORMAT.md` describes the bytes.
 
@@ -55,7 +55,7 @@ pub enum SnapshotError {
     /// The stream ended before the snapshot was complete.
     #[error("the snapshot ended early, after {0} frames")]
     Truncated(u32),
-    /// The contents are invalid although the checksum is correct. This is a defect of the sender.
+    /// A frame has an impossible length, or its contents are invalid although its checksum is correct.
     #[error("the snapshot is malformed: {0}")]
     Malformed(&'static str),
     /// The sender uses another version of the format.
@@ -74,9 +74,10 @@ pub enum SnapshotError {
     Transfer(String),
 }
 
-/// A consistent view of the state, ready to be sent. Until it is dropped, it keeps the engine from freeing
-/// the files and the memory that it reads. A sender or a stream of frames keeps what it needs by itself, so
-/// drop this before a long transfer.
+/// A consistent view of the state, ready to be sent. *Live* means that it reads the running engine and is no
+/// copy. Later writes do not change it. Until it is dropped, it keeps the engine from freeing the files and
+/// the memory that it reads. A sender or a stream of frames keeps what it needs by itself, so drop this
+/// before a long transfer.
 #[derive(Clone)]
 pub struct LiveSnapshot {
     meta: SnapshotMeta,

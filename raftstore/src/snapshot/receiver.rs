@@ -5,10 +5,11 @@
 //! removes its files.
 //!
 //! The receiver returns a [`ReceivedSnapshot`], which the metadata store can then install, only if all of
-//! this holds:
+//! this holds, given that the caller stops at the first error:
 //!
 //! - Each frame had the right checksum and number. The header came first, and the end frame last.
-//! - The keys rose strictly, and the sender's totals match what has arrived.
+//! - The keys rose strictly, and the numbers of rows and bytes in the end frame (the *totals*) match what has
+//!   arrived.
 //! - The new engine is flushed, together with the log id and the membership that its state belongs to.
 
 use std::sync::Arc;
@@ -21,8 +22,8 @@ use crate::kv::{Batch, Generation, KvError, STORE_PREFIX, StoreDir};
 use crate::meta::AppliedState;
 use crate::raft::SnapshotMeta;
 
-/// Receives frames in order, and writes them to a new engine next to the store's current one. If a frame is
-/// invalid, or this is dropped before the end, the new engine is removed.
+/// Receives frames in order, and writes them to a new engine next to the store's current one. Dropping the
+/// receiver removes the new engine.
 pub struct SnapshotReceiver {
     generation: Arc<Generation>,
     meta: Option<SnapshotMeta>,
@@ -59,7 +60,8 @@ impl SnapshotReceiver {
         self.meta.as_ref()
     }
 
-    /// Receives the next frame. After an error, the whole snapshot is invalid. Blocks on the device.
+    /// Receives the next frame. After an error, the caller must drop the receiver, as [`super::receive`]
+    /// does: the receiver does not remember the error. Blocks on the device.
     pub fn feed(&mut self, frame: &Bytes) -> Result<(), SnapshotError> {
         let frame = SnapshotFrame::decode(frame, self.number)?;
         if self.ended {
@@ -72,8 +74,9 @@ impl SnapshotReceiver {
             (_, None) => return Err(SnapshotError::Malformed("no header")),
             (SnapshotFrame::Pairs(pairs), Some(_)) => {
                 for pair in &pairs {
-                    // `last_key` starts empty, so the first test also refuses an empty key. Keys that begin
-                    // with `STORE_PREFIX` belong to a node's own store, and are never sent.
+                    // One error covers three cases. A key must be above the last one. It must not be empty,
+                    // which the same test ensures, because `last_key` starts empty. And it must not begin
+                    // with `STORE_PREFIX`: such keys belong to a node's own store, and are never sent.
                     if pair.0 <= self.last_key || pair.0[0] == STORE_PREFIX {
                         return Err(SnapshotError::Malformed("keys out of order"));
                     }

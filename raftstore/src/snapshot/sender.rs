@@ -2,8 +2,9 @@
 //! node that cannot catch up from the log.
 //!
 //! One scan reads all rows in the order of their keys. The sender yields a header, then frames with as many
-//! rows as fit, and last the totals, by which the receiver knows that it has everything. Where a frame ends
-//! depends only on the rows, so nodes with the same state produce the same frames.
+//! rows as fit, and last the numbers of all rows and bytes (the *totals*), by which the receiver knows that
+//! it has everything. Where a frame ends depends only on the rows, so nodes with the same state produce the
+//! same frames.
 
 use std::ops::Bound;
 use std::sync::Arc;

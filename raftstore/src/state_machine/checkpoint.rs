@@ -20,7 +20,7 @@ use crate::meta::Op;
 use crate::raft::Entry;
 use crate::snapshot::{LiveSnapshot, SnapshotError};
 
-/// Checksum of a replica's state.
+/// Checksum of a node's metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateSum {
     /// Index of the last log entry in the state.

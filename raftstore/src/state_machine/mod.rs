@@ -10,9 +10,12 @@
 //! Invariants:
 //!
 //! - An entry is answered only after readers can see its changes.
-//! - A full device is never an error, because openraft treats every error as final. Calls wait and try again.
-//! - The engine flushes in the background, but Raft purges its log up to a snapshot that it takes for
-//!   durable. So `build_snapshot` flushes first, and so does `get_current_snapshot` during Raft's start.
+//! - openraft treats every error as final. So on [`KvError::Full`], applying entries, building a snapshot and
+//!   installing a received one wait and try again. (The engine sled cannot go on after a full device, and
+//!   reports another error.)
+//! - The engine *flushes*, which makes its changes durable, only in the background. But Raft deletes its log
+//!   up to a snapshot, and so takes that snapshot for durable. So `build_snapshot` flushes first, and so does
+//!   `get_current_snapshot` during Raft's start.
 //! - A group of entries ends at a *checkpoint*, an entry after which all nodes compare their states.
 
 use std::collections::VecDeque;
@@ -56,7 +59,7 @@ pub type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// openraft's state machine on a [`MetaStore`]. A clone is another handle for the same store.
 ///
-/// openraft treats every error as final. So calls wait while the device is full, and do not fail.
+/// It waits while the device is full. See the [module](self).
 #[derive(Clone)]
 pub struct StateMachine {
     store: Arc<MetaStore>,
@@ -89,13 +92,14 @@ impl StateMachine {
         self
     }
 
-    /// Must be called once Raft has read its state. After that, Raft requests snapshots only to send them to
-    /// other nodes, so they need not be durable on this node.
+    /// Must be called once Raft has read its state. After that, Raft calls `get_current_snapshot` only to
+    /// send the snapshot to another node, so it need not be durable on this node. Also from then on, a gap
+    /// between applied entries is an error.
     pub fn set_raft_running(&self) {
         self.is_raft_running.store(true, Ordering::Release);
     }
 
-    /// Returns the checkpoints by which replicas are compared.
+    /// Returns the checkpoints at which nodes compare their metadata.
     #[must_use]
     pub fn checkpoints(&self) -> &Checkpoints {
         &self.checkpoints
@@ -158,7 +162,8 @@ impl StateMachine {
                     answers => answers?,
                 };
 
-                // A full device leaves entries without an answer. `group` keeps those that were applied.
+                // On a full device, the store answers only the first entries, or none. After the split,
+                // `group` has those, and `rest` is left for another attempt.
                 let rest = group.split_off(answers.len());
                 if let Some(last) = group.last().filter(|last| is_checkpoint(last)) {
                     checkpoints.offer(last.log_id.index, || store.view())?;
@@ -182,8 +187,9 @@ impl StateMachine {
     }
 }
 
-/// Whether an entry is a batch with few changes and few written ranges, so that applying it takes little
-/// time.
+/// Whether an entry is a *batch*, the collected changes of one node, with few changes and few written ranges,
+/// so that applying it takes little time. An `Op::Flush` commits the written ranges (*pieces*) of one file,
+/// and has nothing to do with a flush of the engine.
 fn is_small_batch(entry: &Entry) -> bool {
     let EntryPayload::Normal(proposal) = &entry.payload else {
         return false;
@@ -314,6 +320,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Ok(None);
         }
 
+        // Take the view before the flush, so that the flush covers all of it.
         let mut snapshot = to_snapshot(self.blocking(MetaStore::view).await?);
         if !self.is_raft_running.load(Ordering::Acquire) {
             // During its start, Raft takes this snapshot for durable, and may purge its log up to there. If a

@@ -9,7 +9,8 @@
 //!
 //! This file configures the tree, and connects these parts:
 //!
-//! - `read_points.rs` writes batches, and gives readers a consistent state.
+//! - `read_points.rs` writes batches, and gives each reader a *read point*, a state that has only whole
+//!   batches and never changes.
 //! - `parts.rs` reads memtables and tables without the tree's lock, so that no flush delays a reader.
 //! - `workers.rs` has the threads that flush and merge, and makes writes wait if they fall behind.
 //! - `table_list.rs` verifies the list of tables at the start, and `leftovers.rs` cleans up after a full

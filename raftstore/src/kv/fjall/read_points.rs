@@ -6,9 +6,10 @@
 //! number together with references to the memtables and tables (sorted files), and sees only changes with
 //! lower numbers. The writer inserts a batch first, and then publishes a read point that includes it.
 //!
-//! A database can take the same lock a thousand times a second. With a new number for each batch, the
-//! memtable would keep all versions of that row, and each scan would have to pass them. So if no reader can
-//! see the last batch's number, the next batch uses it again, and its changes replace the old versions.
+//! Some rows change very often: a database can take the same file lock a thousand times a second. With a new
+//! number for each batch, the memtable would keep all versions of that row, and each scan would have to pass
+//! them. So if no reader can see the last batch's number, the next batch uses it again, and its changes
+//! replace the old versions.
 //!
 //! Invariants:
 //!
@@ -27,9 +28,10 @@ use parking_lot::Mutex;
 use super::parts::TreeParts;
 use crate::kv::{Batch, KeyRange, KvError, Read, Scan, is_empty_range};
 
-/// A replaced change takes no memory, but a start after a crash must apply it again. So a memtable counts as
-/// at least a quarter of all its changes. A flush then starts at the latest when the changes amount to four
-/// write buffers, which limits that replay.
+/// A flush starts when the memtable's size exceeds a limit, the *write buffer*. A change that a later one has
+/// replaced takes no memory, so alone it would never cause a flush. But a start after a crash must apply it
+/// again. So the size counts as at least the bytes of all changes divided by this. A flush then starts at the
+/// latest when the changes amount to four write buffers, which limits that replay.
 const REPLACED_CHANGE_PARTS: u64 = 4;
 
 /// A state of the tree, which later batches do not change. It keeps only its own memtables and tables alive,
@@ -81,9 +83,10 @@ impl Read for ReadPoint {
 struct BatchHistory {
     /// Changes of the active memtable, including those that later ones have replaced.
     changes: u64,
-    /// No flush or merge has published new parts since the last batch. Publishing makes a second read point
-    /// with the same number, and a reader of the first one would not show in the count of the newest.
-    has_same_parts: bool,
+    /// The last batch has created the newest read point, or has reused its number. Only then does the count
+    /// of that read point's `Arc` show all readers of the number. After a flush or a merge, `publish` makes a
+    /// second read point with the same number, and readers may still hold the first.
+    is_only_read_point: bool,
 }
 
 /// The newest read point, and the means to advance it. The locks are taken in the order of the fields. Only
@@ -98,6 +101,7 @@ pub(super) struct ReadPoints {
 
 impl ReadPoints {
     pub(super) fn new(tree: &AnyTree) -> Self {
+        // A read point sees only lower numbers, so it needs one above all that the tables have.
         let seqno = tree.get_highest_seqno().map_or(0, |highest| highest + 1);
         Self {
             sealed: Mutex::default(),
@@ -112,7 +116,7 @@ impl ReadPoints {
         self.newest.lock().clone()
     }
 
-    /// The size of the memtable that takes the batches.
+    /// The size of the memtable that takes the batches, as it counts against the write buffer.
     pub(super) fn active_bytes(&self) -> u64 {
         self.active_bytes.load(Ordering::Relaxed)
     }
@@ -131,16 +135,17 @@ impl ReadPoints {
         let mut newest = self.newest.lock();
         let seqno = newest.0.seqno;
         let parts = Arc::clone(&newest.0.parts);
-        if batches.has_same_parts && Arc::get_mut(&mut newest.0).is_some() {
-            // No reader can see the last batch's number, so use it again. `newest` stays locked, so that no
-            // new reader sees a part of this batch.
+        if batches.is_only_read_point && Arc::get_mut(&mut newest.0).is_some() {
+            // No reader can see the last batch's number, so use it again. It is one below that of the read
+            // point, which sees only lower numbers. `newest` stays locked, so that no new reader sees a part
+            // of this batch.
             insert_batch(&parts.active, batch, seqno - 1);
         } else {
             // No read point sees the new number yet, so readers can go on during the insertion.
             drop(newest);
             insert_batch(&parts.active, batch, seqno);
             *self.newest.lock() = ReadPoint::new(seqno + 1, Arc::clone(&parts));
-            batches.has_same_parts = true;
+            batches.is_only_read_point = true;
         }
 
         // The memtable's size includes replaced changes. What it really holds is estimated as the average
@@ -192,7 +197,7 @@ impl ReadPoints {
                 .store(self.active_bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
         }
 
-        batches.has_same_parts = false;
+        batches.is_only_read_point = false;
         *self.newest.lock() = ReadPoint::new(old.0.seqno, Arc::new(parts));
 
         // Unlock before `old` is dropped. That can delete the files of merged tables, and no batch may wait

@@ -1,12 +1,12 @@
 //! The two background threads of the metadata's LSM tree. One *flushes*: it writes the memtable (recent
-//! changes, in memory) to a table (a sorted file). It does so when the memtable exceeds the write buffer's
-//! size, or when a caller asks for durability. The other *merges* tables after each flush, so that reads have
-//! few to search.
+//! changes, in memory) to a table (a sorted file). It does so when the memtable exceeds its limit, the *write
+//! buffer*, or when a caller asks for durability. The other *merges* tables after each flush, so that reads
+//! have few to search.
 //!
 //! Callers and threads communicate through `Work`, under one lock with one condition variable.
 //!
-//! - `Workers::flush` returns `Ok` only when all earlier batches are in tables. Raft purges its log on the
-//!   strength of that.
+//! - `Workers::flush` returns `Ok` only when all earlier batches are in tables. Raft then deletes the log
+//!   entries from which they came.
 //! - Memory is bounded: if the flushes fall behind, writes wait.
 //! - A full device is no failure. The changes stay in memory, the flush is tried again each second, and
 //!   callers that would have to wait for it get [`KvError::Full`].
@@ -31,7 +31,8 @@ use crate::kv::written;
 /// Up to this size, the tree keeps all merged rows in one level. Each merge can then drop the markers of
 /// deleted rows, which slow scans down.
 const ONE_LEVEL_BYTES_MAX: u64 = 16 << 20;
-/// The size of tables in such a small tree. A level takes four tables, so the whole tree fits into the first.
+/// The size of tables in such a small tree. The first level takes four tables of this size, so the whole tree
+/// fits into it.
 const ONE_LEVEL_TABLE_BYTES: u64 = ONE_LEVEL_BYTES_MAX / 2;
 /// The size of tables in a larger tree, which keeps its first level at 4 MiB. Every fourth flush rewrites
 /// that whole level. If it were large, the merges would fall behind, and each scan would have to search many
@@ -46,7 +47,8 @@ const OLDEST_NEEDED: SeqNo = SeqNo::MAX;
 const MERGES_MAX: usize = 8;
 /// Minimum number of merges that are tried after a flush. One merge may make the next one worthwhile.
 const MERGES_MIN: usize = 2;
-/// The tree's strategy merges flushed tables once there are this many.
+/// The tree's strategy merges flushed tables once there are this many. They wait in level 0, above what this
+/// file calls the first level.
 const UNMERGED_MAX: usize = 4;
 /// Interval between attempts to flush to a full device.
 const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -134,8 +136,10 @@ impl WorkerShared {
             work.flushes_requested
         };
 
-        // After a full device, this flush only writes the memtable that was left over. Newer batches are not
-        // in it, so the requests stay open for the next round.
+        // `seal` sets the memtable aside for this flush, and begins a new one. It comes after the reading of
+        // `requested`, so the memtable has all batches before those requests. After a full device, it returns
+        // false: this flush then only writes the memtable that was left over. Newer batches are not in it, so
+        // the requests stay open for the next round.
         let has_all_batches = self.read_points.seal(&self.tree);
         let flush = || self.tree.flush(&self.tree.get_flush_lock(), OLDEST_NEEDED);
         match self.write_tables(flush) {
