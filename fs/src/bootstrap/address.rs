@@ -71,7 +71,7 @@ impl AddressSetup<'_> {
         };
 
         let ip = shared.address.ip;
-        let status = admin::detailed_status(self.store, admin::fresh_docker())?;
+        let status = admin::detailed_status(self.store, admin::details_with_fresh_docker())?;
 
         // If this command has just joined the Swarm, the daemon's status may not show that yet, and does not
         // count.
@@ -131,7 +131,7 @@ impl AddressSetup<'_> {
     /// `bramble status` reports a problem, and scripts run it right after `bootstrap`.
     fn wait_for_holder(&self) -> CommandResult {
         for _ in 0..HOLDER_CHECKS_MAX {
-            let nodes = admin::detailed_status(self.store, admin::fresh_docker())?
+            let nodes = admin::detailed_status(self.store, admin::details_with_fresh_docker())?
                 .cluster
                 .nodes;
             if nodes

@@ -39,7 +39,7 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
-    let status = admin::detailed_status(store, admin::fresh_docker()).ok();
+    let status = admin::detailed_status(store, admin::details_with_fresh_docker()).ok();
     if undo {
         admin::set_draining(store, Draining::Off)?;
         println!("this node is no longer drained: it may lead and have the virtual address again");

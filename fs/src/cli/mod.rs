@@ -43,7 +43,7 @@ use bramble_daemon as daemon;
 use bramble_daemon::offline::create::JoinAttempt;
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::memory_dir::MemoryDir;
-use bramble_docker::{PluginSocket, describe};
+use bramble_docker::{PluginSocket, check_for_parent};
 use bramble_fuse::{notify_process, replay_process};
 use bramble_status::Urgency;
 use clap::{CommandFactory as _, FromArgMatches as _};
@@ -207,7 +207,7 @@ fn dispatch(command: Command) -> CommandResult {
             device,
             ..
         } => {
-            println!("{}", describe(&mount, &directory, device.unwrap_or(0)));
+            println!("{}", check_for_parent(&mount, &directory, device.unwrap_or(0)));
             Ok(())
         }
         Command::ProbeMount { mount, threads, .. } => {

@@ -27,8 +27,8 @@ use tokio::time::Instant;
 use super::drain::removal::RemovalDrain;
 use crate::command::CommandResult;
 use crate::command::admin::{
-    TIMEOUT, ask, ask_within, detailed_status, explained_health, fetch_status, fresh_docker, is_healthy,
-    new_token, parsed_status,
+    TIMEOUT, ask, ask_within, detailed_status, details_with_fresh_docker, explained_health, fetch_status,
+    new_token, parsed_status, require_health,
 };
 use crate::command::daemon_error::DaemonError;
 use crate::command::new_node::DataRole;
@@ -38,7 +38,7 @@ use crate::command::runtime::Runtime;
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn print_status_json(store: &Path) -> CommandResult {
-    println!("{}", fetch_status(store, fresh_docker())?);
+    println!("{}", fetch_status(store, details_with_fresh_docker())?);
     Ok(())
 }
 
@@ -46,7 +46,7 @@ pub(super) fn print_status_json(store: &Path) -> CommandResult {
 pub(super) fn status(store: &Path, verbose: bool) -> Result<Urgency> {
     let details = bramble_proto::StatusDetails {
         space: verbose,
-        ..fresh_docker()
+        ..details_with_fresh_docker()
     };
     let status = detailed_status(store, details)?;
 
@@ -181,7 +181,7 @@ pub(super) fn set_address(store: &Path, node: &str, listen: &NodeAddress) -> Com
 }
 
 pub(super) fn health(store: &Path) -> CommandResult {
-    is_healthy(store)?;
+    require_health(store)?;
     println!("healthy");
     Ok(())
 }

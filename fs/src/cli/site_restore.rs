@@ -41,7 +41,7 @@ use super::site::{Site, StayReason};
 use crate::command::admin::{self, ask_volumes, next_progress, parse_answer, send_volume_action};
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, Explain as _, terminal, tree};
-use crate::import::path_copier::PathCopier;
+use crate::import::path_copier::{IfExists, PathCopier};
 
 /// The pause between two checks of the restarting applications. It is long, because each check makes Docker
 /// inspect all containers on all nodes, while Docker is busy starting the site.
@@ -131,7 +131,7 @@ impl<'a> SiteRestore<'a> {
                         .cannot("create", site.mount.join(&staging))?;
                     let meter = ProgressMeter::new(Arc::new(SystemClock), "copy");
                     let saved = site.mount.join(version.source.mounted_path());
-                    files.copy(&saved, &site.mount.join(&from), true, meter)?;
+                    files.copy(&saved, &site.mount.join(&from), IfExists::Replace, meter)?;
                     RestorePart::File {
                         path: path.clone(),
                         from,

@@ -39,7 +39,7 @@ use super::site::{Site, shell_word};
 use super::site_restore::{Confirmation, RestorePoint, SiteRestore};
 use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, Explain as _, tree};
-use crate::import::path_copier::PathCopier;
+use crate::import::path_copier::{IfExists, PathCopier};
 
 /// Bring back a file or a directory that was deleted or overwritten.
 ///
@@ -129,7 +129,12 @@ pub(super) fn run(args: &UndeleteArgs) -> CommandResult {
         if args.copy.is_none() {
             files.copy_parents(from, &target)?;
         }
-        Ok(files.copy(from, &target, taken.is_some(), meter("copy"))?)
+        let if_exists = if taken.is_some() {
+            IfExists::Replace
+        } else {
+            IfExists::Fail
+        };
+        Ok(files.copy(from, &target, if_exists, meter("copy"))?)
     })?;
     println!("Restored {}, with its owner and mode.", target.display());
     if taken.is_some() {
@@ -401,13 +406,11 @@ impl UndeleteArgs {
         let fetched = search.repository.fetch_path(
             backup,
             &source.path,
-            (
-                &MountedTree::open(
-                    search.mount,
-                    crate::command::admin::snapshot_space_request(&self.store),
-                )?,
-                &download,
-            ),
+            &MountedTree::open(
+                search.mount,
+                crate::command::admin::snapshot_space_request(&self.store),
+            )?,
+            &download,
             &|bytes| meter.lock().update(bytes, size_bytes),
         );
         drop(meter);

@@ -201,7 +201,7 @@ pub(crate) fn fetch_status(store: &Path, details: StatusDetails) -> Result<Strin
 
 /// The details that make the status show the present state of Docker and of the virtual address, including
 /// what the administrator has just changed there.
-pub(crate) fn fresh_docker() -> StatusDetails {
+pub(crate) fn details_with_fresh_docker() -> StatusDetails {
     StatusDetails {
         docker: true,
         ..StatusDetails::default()
@@ -281,8 +281,9 @@ pub(crate) async fn create_token(store: &Path, valid: Duration) -> Result<String
     Ok(ask_explained(store, TIMEOUT, call).await?)
 }
 
-/// Like [`explained_health`], for synchronous code.
-pub(crate) fn is_healthy(store: &Path) -> Result<Option<String>> {
+/// Like [`explained_health`], for synchronous code. Fails if the node is unhealthy. `Some` is the reason for
+/// which a healthy node refuses the virtual address.
+pub(crate) fn require_health(store: &Path) -> Result<Option<String>> {
     let runtime = Runtime::new()?;
     Ok(runtime.block_on(explained_health(store))?)
 }

@@ -215,7 +215,7 @@ impl<'a> RunningImport<'a> {
     /// source.
     fn open(args: &'a ImportArgs, clock: &'a dyn Clock) -> ImportResult<(Self, SourceView)> {
         // Without a majority, calls on the filesystem would wait without a message.
-        admin::is_healthy(&args.store).map_err(ImportError::Daemon)?;
+        admin::require_health(&args.store).map_err(ImportError::Daemon)?;
         let config = Config::load(&Layout::new(Arc::new(RealDisk), &args.store));
         let mount = config.map_err(|error| ImportError::Daemon(error.into()))?.mount;
         let directory = args

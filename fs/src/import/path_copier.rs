@@ -54,6 +54,13 @@ impl Drop for DraftCopy {
     }
 }
 
+/// What [`PathCopier::copy`] does if its target exists.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum IfExists {
+    Replace,
+    Fail,
+}
+
 /// Takes absolute paths, and follows no symbolic link in them. Only one copier may work in a directory at a time.
 pub(crate) struct PathCopier(OpenTree);
 
@@ -131,21 +138,20 @@ impl PathCopier {
         Ok(())
     }
 
-    /// Copies `from` to `to`, and syncs. Unless `may_replace` is set, it fails if `to` exists.
+    /// Copies `from` to `to`, and syncs.
     pub(crate) fn copy(
         &self,
         from: &Path,
         to: &Path,
-        may_replace: bool,
+        if_exists: IfExists,
         meter: ProgressMeter,
     ) -> ImportResult<()> {
         let draft = self.draft(from, to, meter)?;
         let (directory, name) = self.split(&draft.path)?;
         let (parent, new_name) = self.split(to)?;
-        let flags = if may_replace {
-            RenameFlags::empty()
-        } else {
-            RenameFlags::NOREPLACE
+        let flags = match if_exists {
+            IfExists::Replace => RenameFlags::empty(),
+            IfExists::Fail => RenameFlags::NOREPLACE,
         };
 
         let failed = |error| ImportError::io("write", to, error);

@@ -135,7 +135,7 @@ async fn within(what: &str, end: Instant, check: impl Future<Output = CommandRes
 /// Sends Docker's own health request to `socket`. With `None`, Docker is not checked.
 async fn ask_docker(socket: Option<PathBuf>) -> CommandResult {
     let Some(socket) = socket else { return Ok(()) };
-    let docker = DockerSocket::new(&socket, true);
+    let docker = DockerSocket::new(&socket);
     if !docker.is_running() && is_service_stopped().await {
         // Do not connect: systemd listens on the socket of a stopped Docker, and would start it again.
         bail!("Docker is stopped");
@@ -327,10 +327,10 @@ mod tests {
         }
         assert!(ask_docker(Some(dir.path().join("none"))).await.is_err());
         assert!(ask_docker(None).await.is_ok());
-        let stopping = DockerSocket::new(&dir.path().join("none"), true);
+        let stopping = DockerSocket::new(&dir.path().join("none"));
         let pid_file = bramble_swarm::pid_file(stopping.path());
         tokio::fs::write(pid_file, "1").await.unwrap();
-        stopping.announce_stop(true).unwrap();
+        stopping.announce_stop().unwrap();
         let refusal = ask_docker(Some(stopping.path().into())).await.unwrap_err();
         assert_eq!(refusal.to_string(), "Docker is stopping");
     }

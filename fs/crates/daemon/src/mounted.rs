@@ -427,7 +427,7 @@ fn start_scheduler(node: &RunningNode, volumes: Arc<Volumes>) -> JoinSet<()> {
     let cluster = &node.commands().cluster;
     let leadership = Arc::clone(&cluster.leadership);
     let mut tasks = JoinSet::new();
-    tasks.spawn_boxed(Arc::clone(&volumes).watch_copies());
+    tasks.spawn_boxed(Arc::clone(&volumes).finish_abandoned_work());
     tasks.spawn_boxed(Arc::clone(&volumes).watch_free_space());
     let scheduler = SnapshotScheduler::new(volumes, Arc::clone(&cluster.clock), move || leadership.leads());
     tasks.spawn_boxed(scheduler.with_speed(node.schedule_speed).run());

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use bramble_backend::Backend;
 use bramble_base::task;
-use bramble_processes::{ApplicationRescue, FileFate, FileFates, ReplacedSearch};
+use bramble_processes::{ApplicationRescue, FileFate, FileFates, ReplacedFileSearch};
 use bramble_volumes::{Volumes, contains_any};
 use parking_lot::Mutex;
 use raftstore::clock::{Clock as _, Moment, SystemClock};
@@ -68,7 +68,7 @@ impl RestoreWatch {
 
     /// Runs the passes until it is dropped.
     pub(super) async fn run(self: Arc<Self>, rescue: Arc<ApplicationRescue>, volumes: Arc<Volumes>) {
-        let mut search = ReplacedSearch::new(rescue, Arc::clone(&self) as Arc<dyn FileFates>);
+        let mut search = ReplacedFileSearch::new(rescue, Arc::clone(&self) as Arc<dyn FileFates>);
         let mut busy_passes = 0_u32;
         // The worst fate of any application's file in the last pass.
         let mut worst = FileFate::Present;

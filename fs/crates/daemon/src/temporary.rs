@@ -248,7 +248,7 @@ impl OwnDevice {
         for (copy, file) in [
             (copies.addresses(), new.layout().addresses()),
             // With the recorded speed of the device, the start does not measure the memory instead.
-            (copies.device(), new.layout().device()),
+            (copies.device_speed(), new.layout().device_speed()),
         ] {
             if let Ok(bytes) = files::read(&**copies.disk(), &copy) {
                 files::replace_file(&**store.disk(), &file, &bytes, 0o600)

@@ -13,9 +13,9 @@ use super::layout::Layout;
 /// Returns the saved speed of the store's device, or else measures and saves it. `None` if that fails; the
 /// next start then tries again. Blocks. Must be called before anything else uses the device.
 #[must_use]
-pub fn device_of(layout: &Layout, clock: &dyn Clock) -> Option<DeviceSpeed> {
+pub fn speed_of(layout: &Layout, clock: &dyn Clock) -> Option<DeviceSpeed> {
     let disk = &**layout.disk();
-    let path = layout.device();
+    let path = layout.device_speed();
     if let Some(known) = files::read(disk, &path)
         .ok()
         .and_then(|bytes| DeviceSpeed::decode(&bytes))
@@ -53,7 +53,7 @@ pub fn correct(layout: &Layout, device: &mut DeviceSpeed, written_bytes_per_s: u
 fn save(layout: &Layout, device: &DeviceSpeed) {
     if let Err(error) = files::replace_file(
         &**layout.disk(),
-        &layout.device(),
+        &layout.device_speed(),
         device.encode().as_bytes(),
         0o600,
     ) {
@@ -78,7 +78,7 @@ mod tests {
         let root = Path::new("/store");
         disk.create_dir_all(root).unwrap();
         let layout = Layout::new(Arc::clone(&disk) as Arc<dyn Disk>, root);
-        let measured = || device_of(&layout, &*disk.hook.clock);
+        let measured = || speed_of(&layout, &*disk.hook.clock);
         let syncs = || disk.sim.counters().syncs;
 
         disk.sim.fail_sync_at(3);
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!(measured(), Some(first));
         assert_eq!(syncs(), so_far, "it was known");
         let after_power_cut = disk.sim.crash(1);
-        let kept = after_power_cut.contents(&layout.device()).unwrap();
+        let kept = after_power_cut.contents(&layout.device_speed()).unwrap();
         assert_eq!(DeviceSpeed::decode(&kept), Some(first));
 
         for (factor_percent, is_saved) in [(140, false), (400, true)] {
@@ -104,11 +104,11 @@ mod tests {
             );
         }
         let so_far = syncs();
-        disk.sim.flip_bits(&layout.device(), 30, 1).unwrap();
+        disk.sim.flip_bits(&layout.device_speed(), 30, 1).unwrap();
         assert!(measured().is_some());
         assert!(syncs() > so_far, "it was damaged");
         let so_far = syncs();
-        disk.remove(&layout.device()).unwrap();
+        disk.remove(&layout.device_speed()).unwrap();
         assert!(measured().is_some());
         assert!(syncs() > so_far, "it was gone");
     }

@@ -129,9 +129,9 @@ impl Layout {
         self.root.join("addresses")
     }
 
-    /// The measured speed of the device.
+    /// The file with the measured speed of the device.
     #[must_use]
-    pub fn device(&self) -> PathBuf {
+    pub fn device_speed(&self) -> PathBuf {
         self.root.join("medium")
     }
 

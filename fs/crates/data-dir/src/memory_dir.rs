@@ -161,7 +161,7 @@ impl MemoryDir {
             (from.config(), to.config()),
             (from.members(), to.members()),
             (from.addresses(), to.addresses()),
-            (from.device(), to.device()),
+            (from.device_speed(), to.device_speed()),
             // The identity comes last, because the copies are not used without it. So they are complete by
             // then.
             (from.identity(), to.identity()),

@@ -85,7 +85,7 @@ impl Announcer {
             return true;
         }
 
-        let failed = match DockerSocket::new(&self.socket, true).ask_plugins().await {
+        let failed = match DockerSocket::new(&self.socket).ask_plugins().await {
             Ok(()) => {
                 tracing::info!(docker = %self.socket.display(), "Docker has discovered the volume plugin");
                 0

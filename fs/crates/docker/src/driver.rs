@@ -264,7 +264,9 @@ impl VolumeDriver {
         let mut may_be_handed_over = true;
         loop {
             match (self.mount(name, id.to_owned()).await, &self.docker) {
-                (Err(Refusal::Volumes(VolumesError::Owned { .. })), Some(docker)) if may_be_handed_over => {
+                (Err(Refusal::Volumes(VolumesError::HeldElsewhere { .. })), Some(docker))
+                    if may_be_handed_over =>
+                {
                     // If Swarm is stopping no such task, that task may have just ended. So one more attempt
                     // follows in any case.
                     let answer =

@@ -30,4 +30,4 @@ mod tree;
 
 pub use plugin::DockerPlugin;
 pub use socket::PluginSocket;
-pub use tree::describe;
+pub use tree::check_for_parent;

@@ -60,7 +60,7 @@ impl Refusal {
                 VolumesError::Refused(_)
                 | VolumesError::Open { .. }
                 | VolumesError::InUse { .. }
-                | VolumesError::Owned { .. },
+                | VolumesError::HeldElsewhere { .. },
             ) => true,
             Self::Volumes(VolumesError::Filesystem(error)) => matches!(
                 error,

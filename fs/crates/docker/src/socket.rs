@@ -62,10 +62,15 @@ impl PluginSocket {
     pub fn docker(&self) -> Option<DockerSocket> {
         match self {
             Self::Off => None,
-            Self::At(path) => Some(DockerSocket::new(&docker_socket(path), true)),
+            Self::At(path) => Some(DockerSocket::new(&docker_socket(path))),
             Self::Auto => {
-                let installed = DOCKERD.iter().any(|path| Path::new(path).exists());
-                Some(DockerSocket::new(&docker_socket(Path::new(SOCKET)), installed))
+                let is_installed = DOCKERD.iter().any(|path| Path::new(path).exists());
+                let socket = docker_socket(Path::new(SOCKET));
+                if is_installed {
+                    Some(DockerSocket::new(&socket))
+                } else {
+                    Some(DockerSocket::optional(&socket))
+                }
             }
         }
     }

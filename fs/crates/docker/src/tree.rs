@@ -8,7 +8,7 @@
 //! inode.
 //!
 //! The daemon must never wait for its own mount, so a child process makes the calls, and prints
-//! [`describe`]'s result. Without a quorum, that process hangs. So checks have a time limit, and only a few
+//! [`check_for_parent`]'s result. Without a quorum, that process hangs. So checks have a time limit, and only a few
 //! run at once.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -120,7 +120,7 @@ impl VolumeMount {
     }
 }
 
-/// Starts another process that runs [`describe`], and parses its output.
+/// Starts another process that runs [`check_for_parent`], and parses its output.
 async fn check_in_process(mount: &Path, directory: PathBuf, device: u64) -> Result<u64, DirectoryError> {
     let output = Command::new(probe::THIS_BINARY)
         .args([probe::COMMAND, "--device", &device.to_string(), "--mount"])
@@ -142,14 +142,14 @@ async fn check_in_process(mount: &Path, directory: PathBuf, device: u64) -> Resu
     }
 }
 
-/// Output of [`describe`] if the directory is on the mount. Its inode follows.
+/// Output of [`check_for_parent`] if the directory is on the mount. Its inode follows.
 const FOUND: &str = "found";
-/// Output of [`describe`] if the filesystem is not mounted.
+/// Output of [`check_for_parent`] if the filesystem is not mounted.
 const NOT_MOUNTED: &str = "not mounted";
 
 /// Checks `directory`, and returns the result as text for the parent process.
 #[must_use]
-pub fn describe(mount: &Path, directory: &Path, device: u64) -> String {
+pub fn check_for_parent(mount: &Path, directory: &Path, device: u64) -> String {
     match check(mount, directory.to_owned(), device) {
         Ok(ino) => format!("{FOUND} {ino}"),
         Err(DirectoryError::NoDirectory(_, why)) => why,
@@ -228,9 +228,9 @@ mod tests {
         assert_eq!(refused, Err(DirectoryError::NotMounted(dir.path().into())));
         assert!(VolumeMount::at(dir.path()).is_err(), "nothing is mounted there");
         let directory = dir.path().join("volumes/db");
-        assert!(describe(dir.path(), &directory, device_of(dir.path())).starts_with(FOUND));
-        assert_eq!(describe(dir.path(), &directory, 0), NOT_MOUNTED);
-        let none = describe(dir.path(), &dir.path().join("none"), device_of(dir.path()));
+        assert!(check_for_parent(dir.path(), &directory, device_of(dir.path())).starts_with(FOUND));
+        assert_eq!(check_for_parent(dir.path(), &directory, 0), NOT_MOUNTED);
+        let none = check_for_parent(dir.path(), &dir.path().join("none"), device_of(dir.path()));
         assert!(none.contains("No such file"), "{none}");
     }
 }

@@ -16,7 +16,7 @@
 //!    `containers.rs`).
 //! 4. It starts the containers and services that are down (`restarts.rs`).
 //!
-//! After a restore, [`ReplacedSearch`] ends and starts applications by the same rules (`replaced.rs`).
+//! After a restore, [`ReplacedFileSearch`] ends and starts applications by the same rules (`replaced.rs`).
 //! [`RestoreForecaster`] predicts that for the restore's plan (`forecast.rs`). [`LostApplications`] tells
 //! `bramble status` what is left for the administrator (`report.rs`).
 //!
@@ -48,6 +48,6 @@ mod services;
 mod supervised;
 
 pub use forecast::{LostMount, RestoreEffect, RestoreForecast, RestoreForecaster};
-pub use replaced::{FileFate, FileFates, ReplacedSearch};
+pub use replaced::{FileFate, FileFates, ReplacedFileSearch};
 pub use report::LostApplications;
 pub use rescue::{ApplicationRescue, MountLocks, RescueSettings};

@@ -5,7 +5,7 @@
 //! open file or a bind mount keeps the old ones. It would go on with old data, and could also write to the
 //! restored files through an absolute path, as SQLite does with its journal.
 //!
-//! **Method.** The daemon calls [`ReplacedSearch::pass`] after each restore, and from time to time after the
+//! **Method.** The daemon calls [`ReplacedFileSearch::pass`] after each restore, and from time to time after the
 //! removal of a directory. A pass reuses the code for dead mounts. It treats the present mount as dead, but
 //! counts only the inodes that [`FileFates`] calls replaced. It kills the writers outside of containers,
 //! renews the machine's own bind mounts, ends the containers, and restarts the services.
@@ -142,7 +142,7 @@ fn mounted_fate(container: &LostContainer<'_>, stale: &StaleCopies) -> FileFate 
 }
 
 /// Searches for the users of replaced files, and remembers what its earlier passes have done.
-pub struct ReplacedSearch {
+pub struct ReplacedFileSearch {
     rescue: Arc<ApplicationRescue>,
     fates: Arc<dyn FileFates>,
     memory: ScanMemory,
@@ -150,7 +150,7 @@ pub struct ReplacedSearch {
     handled_until: Option<Moment>,
 }
 
-impl ReplacedSearch {
+impl ReplacedFileSearch {
     #[must_use]
     pub fn new(rescue: Arc<ApplicationRescue>, fates: Arc<dyn FileFates>) -> Self {
         Self {

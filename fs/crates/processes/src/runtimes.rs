@@ -33,7 +33,7 @@ pub(crate) async fn briefly<T>(
 /// `RUN/podman/podman.sock`.
 pub(crate) fn podman_beside(docker: &DockerSocket) -> Option<DockerSocket> {
     let socket = docker.path().with_file_name("podman/podman.sock");
-    socket.exists().then(|| DockerSocket::new(&socket, true))
+    socket.exists().then(|| DockerSocket::new(&socket))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

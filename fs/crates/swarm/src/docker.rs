@@ -174,6 +174,13 @@ pub enum DockerError {
     Refused(String),
 }
 
+/// What a machine is in its Swarm. Managers keep the Swarm's state, and workers only run tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SwarmRole {
+    Manager,
+    Worker,
+}
+
 /// Docker on one machine.
 #[async_trait]
 pub trait Docker: Send + Sync {
@@ -199,7 +206,7 @@ pub trait Docker: Send + Sync {
     /// Leaves the Swarm, even if that breaks it.
     async fn leave(&self) -> Result<(), DockerError>;
     /// Makes a node a manager or a worker. Only for managers.
-    async fn set_manager(&self, node_id: &str, is_manager: bool) -> Result<(), DockerError>;
+    async fn set_role(&self, node_id: &str, role: SwarmRole) -> Result<(), DockerError>;
     /// Removes a worker that is down. Only for managers.
     async fn remove(&self, node_id: &str) -> Result<(), DockerError>;
 }

@@ -37,7 +37,7 @@ use tokio::net::UnixStream;
 use crate::containers::{Container, ContainerDetails};
 use crate::docker::{
     DRAIN_LABEL, Docker, DockerError, DrainOrigin, JoinTokens, OwnSwarm, SHUTDOWN_LABEL, SwarmNode,
-    SwarmState,
+    SwarmRole, SwarmState,
 };
 use crate::paths::path_users::{DockerMount, PathUser};
 use crate::{SwarmTask, api, images};
@@ -84,13 +84,24 @@ pub async fn is_service_stopped() -> bool {
 }
 
 impl DockerSocket {
-    /// Docker at `socket`. `installed` says whether there should be one.
+    /// The Docker that should be at `socket`. If the socket is missing, calls fail with
+    /// [`DockerError::Silent`].
     #[must_use]
-    pub fn new(socket: &Path, installed: bool) -> Self {
+    pub fn new(socket: &Path) -> Self {
         Self {
             socket: socket.to_owned(),
-            installed,
+            installed: true,
             container_mounts: Arc::default(),
+        }
+    }
+
+    /// For a machine that may have no Docker. If the socket is missing, calls fail with
+    /// [`DockerError::Absent`].
+    #[must_use]
+    pub fn optional(socket: &Path) -> Self {
+        Self {
+            installed: false,
+            ..Self::new(socket)
         }
     }
 
@@ -530,8 +541,11 @@ impl Docker for DockerSocket {
             .map(drop)
     }
 
-    async fn set_manager(&self, node_id: &str, is_manager: bool) -> Result<(), DockerError> {
-        let role = if is_manager { "manager" } else { "worker" };
+    async fn set_role(&self, node_id: &str, role: SwarmRole) -> Result<(), DockerError> {
+        let role = match role {
+            SwarmRole::Manager => "manager",
+            SwarmRole::Worker => "worker",
+        };
         self.update_node(node_id, |spec| spec.role = role.into()).await
     }
 

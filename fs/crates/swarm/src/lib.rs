@@ -34,7 +34,7 @@ mod shutdown;
 mod tasks;
 
 pub use containers::{Container, ContainerDetails, LastRun, RunPhase, StartObstacle};
-pub use docker::{Docker, DockerError, DrainOrigin, JoinTokens, SwarmNode, SwarmState};
+pub use docker::{Docker, DockerError, DrainOrigin, JoinTokens, SwarmNode, SwarmRole, SwarmState};
 pub use docker_client::runs::{TaskRestart, TaskVerdict};
 pub use docker_client::{DEFAULT_SOCKET, DockerSocket, is_service_stopped, pid_file};
 pub use enrolment::enroll::{Enroll, EnrollLock, RECORD_NAME, SwarmPeers, SwarmRegister};

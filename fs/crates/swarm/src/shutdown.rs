@@ -58,12 +58,15 @@ impl DockerSocket {
         self.stop_note().exists()
     }
 
-    /// Creates the file that announces Docker's stop, or removes it if `stops` is false.
+    /// Creates the file that announces Docker's stop.
     #[expect(clippy::disallowed_methods, reason = "the note must not survive a power cut")]
-    pub fn announce_stop(&self, stops: bool) -> io::Result<()> {
-        if stops {
-            fs::write(self.stop_note(), b"")
-        } else if self.is_stop_announced() {
+    pub fn announce_stop(&self) -> io::Result<()> {
+        fs::write(self.stop_note(), b"")
+    }
+
+    /// Removes the file of [`Self::announce_stop`], if it exists.
+    pub fn withdraw_stop(&self) -> io::Result<()> {
+        if self.is_stop_announced() {
             fs::remove_file(self.stop_note())
         } else {
             Ok(())

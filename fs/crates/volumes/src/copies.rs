@@ -36,7 +36,7 @@ pub(super) struct RunningCopies {
     /// Each command holds a read lock from before its copy begins until the copy has its name. So whoever
     /// gets the write lock knows that no command of this daemon still needs a copy.
     in_use: RwLock<()>,
-    /// See [`Volumes::copy_steps`].
+    /// See [`Volumes::work_steps`].
     steps: AtomicU64,
     /// The source and the total size of each copy, for reports of its progress. The search for abandoned
     /// copies clears the map when no copy is running.
@@ -116,7 +116,7 @@ impl PreparedCopy<'_> {
 impl Volumes {
     /// Grows while any long work of this daemon makes progress, such as a clone, a restore or an adoption.
     /// The daemon lets a command go on past its timeout while this number grows.
-    pub fn copy_steps(&self) -> u64 {
+    pub fn work_steps(&self) -> u64 {
         self.copies.steps.load(Ordering::Relaxed)
     }
 
@@ -213,7 +213,7 @@ impl Volumes {
     /// The background task of each node. It finishes what interrupted commands have left behind: it drops
     /// abandoned copies, continues adoptions of directories, ends unused projects, and gives up the locks of
     /// exclusive volumes that this node no longer uses. It never returns.
-    pub async fn watch_copies(self: Arc<Self>) {
+    pub async fn finish_abandoned_work(self: Arc<Self>) {
         let mut unused = BTreeSet::new();
         loop {
             // This comes before the pause, because a copy that the previous daemon has left blocks the

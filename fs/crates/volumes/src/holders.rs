@@ -189,7 +189,7 @@ impl Volumes {
             if let Some(holder) = self.holder_of(volume)? {
                 let volume = volume.name.clone();
                 let node = node_name(&self.parts.cluster.reader(), holder)?;
-                return Err(VolumesError::Owned { volume, node });
+                return Err(VolumesError::HeldElsewhere { volume, node });
             }
         }
     }
@@ -230,7 +230,7 @@ impl Volumes {
                 && let Some(id) = self.own_writer(&reader, &volume)?
             {
                 match self.lock_for_user(&volume, &id).await {
-                    Ok(()) | Err(VolumesError::Owned { .. }) => {}
+                    Ok(()) | Err(VolumesError::HeldElsewhere { .. }) => {}
                     Err(error) => return Err(error),
                 }
             }

@@ -75,7 +75,7 @@ pub enum VolumesError {
     #[error(
         "volume {volume} is exclusive, and node {node} uses it: run this there, use a clone of a snapshot, or stop its containers"
     )]
-    Owned { volume: String, node: String },
+    HeldElsewhere { volume: String, node: String },
     /// Files in the volume are open.
     #[error("volume {volume} is in use: files in it are open on node {node}. Close them, or add --force")]
     Open {

@@ -154,7 +154,7 @@ fn settings(args: &CardArgs) -> Result<CardSettings> {
 
 /// Finds out what the new machine needs in order to be like this one.
 fn node_setup(machine: &dyn Machine, store: &Path) -> Result<NodeSetup> {
-    admin::is_healthy(store)?;
+    admin::require_health(store)?;
     let runtime = Runtime::new()?;
     let swarm = match PluginSocket::Auto
         .docker()

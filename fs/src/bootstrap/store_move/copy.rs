@@ -78,7 +78,7 @@ impl StoreCopy {
         let store = &self.source;
         // These describe the old device or its daemon. The next daemon makes new ones.
         let omitted = [
-            store.device(),
+            store.device_speed(),
             store.wear(),
             store.repairs(),
             store.journal_failures(),

@@ -195,7 +195,7 @@ fn check_node(store: &Path) -> Result<()> {
         "the device has failed, so it cannot be copied: `bramble status` says how to replace it"
     );
 
-    admin::is_healthy(store)?;
+    admin::require_health(store)?;
     let status = admin::status_of_this_version(store)?;
     let service_pid = run_binary("systemctl", &["show", "--value", "--property=MainPID", UNIT])?;
     ensure!(

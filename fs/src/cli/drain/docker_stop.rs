@@ -28,7 +28,7 @@ pub(in crate::cli) fn before_docker_stops_alone(store: &Path) -> CommandResult {
 }
 
 fn move_tasks(store: &Path) -> CommandResult {
-    let read = || admin::detailed_status(store, admin::fresh_docker());
+    let read = || admin::detailed_status(store, admin::details_with_fresh_docker());
     let status = read()?;
     ensure!(
         status
@@ -41,7 +41,7 @@ fn move_tasks(store: &Path) -> CommandResult {
     // This writes a note on the machine. It makes keepalived's check give the virtual address away, and it
     // shows in the status. After the pause, the status also shows the other machines that stop their Docker
     // now.
-    swarm::docker_of(Some(&status)).announce_stop(true)?;
+    swarm::docker_of(Some(&status)).announce_stop()?;
     std::thread::sleep(GATHERING_TIME);
     let status = read()?;
     check_others(&status)?;

@@ -42,7 +42,7 @@ impl RemovalDrain {
     /// A fresh status, and the node with the name or id `wanted`. `None` if the daemon does not answer or
     /// knows no such node: the request for the removal reports that.
     fn read(store: &Path, wanted: &str) -> Option<(Status, MemberStatus)> {
-        let status = admin::detailed_status(store, admin::fresh_docker()).ok()?;
+        let status = admin::detailed_status(store, admin::details_with_fresh_docker()).ok()?;
         let nodes = || status.cluster.nodes.iter();
         let node = nodes().find(|node| node.name == wanted);
         let node = node

@@ -55,7 +55,7 @@ pub(in crate::cli) fn before_docker_stops(store: &Path) -> CommandResult {
     }
     // A request for a fresh status makes the other managers look at Swarm, so they learn of the drain that
     // they must end.
-    let _ = admin::detailed_status(store, admin::fresh_docker());
+    let _ = admin::detailed_status(store, admin::details_with_fresh_docker());
     Ok(())
 }
 
@@ -129,7 +129,7 @@ impl StoppingDockers {
 /// there if no manager has seen this machine as down.
 pub(in crate::cli) fn after_docker_started(store: &Path) -> CommandResult {
     let (status, docker) = status_and_docker(store);
-    docker.announce_stop(false)?;
+    docker.withdraw_stop()?;
     docker.note_shutdown(None)?;
     swarm::undo_shutdown_drain(status.as_ref())
 }

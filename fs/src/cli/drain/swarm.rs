@@ -73,7 +73,7 @@ fn own_docker(status: Option<&Status>) -> Option<&DockerReport> {
 
 /// A client for this machine's Docker.
 pub(in crate::cli) fn docker_of(status: Option<&Status>) -> DockerSocket {
-    DockerSocket::new(&socket(status), true)
+    DockerSocket::new(&socket(status))
 }
 
 /// The path of Docker's socket: the one in `DOCKER_HOST`, or else the one that the daemon uses, or else the
@@ -99,7 +99,10 @@ fn socket(status: Option<&Status>) -> PathBuf {
 pub(super) fn undo_own_drain(store: &Path) {
     let mut last_reason = None;
     let undone = poll(START_TIMEOUT, || {
-        match try_undo(&admin::detailed_status(store, admin::fresh_docker())?) {
+        match try_undo(&admin::detailed_status(
+            store,
+            admin::details_with_fresh_docker(),
+        )?) {
             Ok(()) => Ok(Some(())),
             Err(why) => {
                 if last_reason.replace(why.to_string()).is_none() {

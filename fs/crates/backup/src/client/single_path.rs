@@ -133,7 +133,8 @@ impl ResticRepository {
         &self,
         backup: &StoredBackup,
         path: &Path,
-        (tree, target): (&MountedTree, &Path),
+        tree: &MountedTree,
+        target: &Path,
         on_written: &(dyn Fn(u64) + Sync),
     ) -> Result<PathBuf, BackupError> {
         let path = saved_path(backup, path);

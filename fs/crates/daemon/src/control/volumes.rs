@@ -57,11 +57,11 @@ impl VolumesSlot {
 
         let mut answer = std::pin::pin!(run(volumes, action));
         loop {
-            let steps = volumes.copy_steps();
+            let steps = volumes.work_steps();
             match tokio::time::timeout(TIMEOUT, &mut answer).await {
                 Ok(answer) => return answer,
                 // A clone or a restore of many files may take as long as it needs, while it makes progress.
-                Err(_) if volumes.copy_steps() > steps => {}
+                Err(_) if volumes.work_steps() > steps => {}
                 Err(_) => return Err(timeout_error),
             }
         }

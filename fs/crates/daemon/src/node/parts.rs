@@ -37,7 +37,7 @@ use bramble_cluster::session::SessionKeeper;
 use bramble_cluster::system_changes::SystemChanges;
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::address_overrides;
-use bramble_data_dir::device::device_of;
+use bramble_data_dir::device::speed_of;
 use bramble_data_dir::layout::{self, Store};
 use bramble_data_dir::tls::Credentials;
 use bramble_status::process::WriteRate;
@@ -123,7 +123,7 @@ impl std::ops::Deref for NodeParts {
 pub(crate) async fn measured_device(store: &Store, environment: &Environment) -> Option<DeviceSpeed> {
     let layout = store.layout.clone();
     let clock = Arc::clone(&environment.clock);
-    let measured = tokio::task::spawn_blocking(move || device_of(&layout, &*clock)).await;
+    let measured = tokio::task::spawn_blocking(move || speed_of(&layout, &*clock)).await;
     measured.ok().flatten()
 }
 

@@ -18,7 +18,8 @@ use bramble_cluster::server::local_docker::LocalDocker;
 use bramble_processes::RestoreForecaster;
 use bramble_proto as proto;
 use bramble_swarm::{
-    Container, Docker, DockerError, JoinTokens, SwarmNode, SwarmReport, SwarmState, find_bind_mount, rules,
+    Container, Docker, DockerError, JoinTokens, SwarmNode, SwarmReport, SwarmRole, SwarmState,
+    find_bind_mount, rules,
 };
 
 use super::stack_notes::StackNotes;
@@ -244,7 +245,10 @@ impl LocalDocker for SwarmHost {
         );
         if node.is_manager {
             // Docker removes no manager, so it becomes a worker first.
-            docker.set_manager(&node.id, false).await.map_err(refused)?;
+            docker
+                .set_role(&node.id, SwarmRole::Worker)
+                .await
+                .map_err(refused)?;
         }
 
         let mut removed = docker.remove(&node.id).await;
@@ -352,8 +356,15 @@ mod tests {
         async fn leave(&self) -> Result<(), DockerError> {
             unreachable!("it stays")
         }
-        async fn set_manager(&self, node_id: &str, is_manager: bool) -> Result<(), DockerError> {
-            self.record(if is_manager { "promote" } else { "demote" }, node_id);
+        async fn set_role(&self, node_id: &str, role: SwarmRole) -> Result<(), DockerError> {
+            self.record(
+                if role == SwarmRole::Manager {
+                    "promote"
+                } else {
+                    "demote"
+                },
+                node_id,
+            );
             Ok(())
         }
         async fn remove(&self, node_id: &str) -> Result<(), DockerError> {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bramble_cluster::client::directory::Directory;
 use bramble_cluster::raft::Raft;
 use bramble_swarm::managers::{MovedVotes, VoterAddresses};
-use bramble_swarm::{Docker, RECORD_NAME};
+use bramble_swarm::{Docker, RECORD_NAME, SwarmRole};
 use raftstore::meta::{MetaStore, NodeId, ROOT_INO};
 
 use super::parts::NodeParts;
@@ -119,7 +119,12 @@ impl SwarmRoles {
         };
         let name = &node.hostname;
         let is_manager = !node.is_manager;
-        match self.docker.set_manager(&node.id, is_manager).await {
+        let role = if is_manager {
+            SwarmRole::Manager
+        } else {
+            SwarmRole::Worker
+        };
+        match self.docker.set_role(&node.id, role).await {
             Ok(()) => tracing::info!(name, is_manager, "a role in Docker Swarm follows a moved vote"),
             Err(error) => {
                 tracing::info!(name, is_manager, %error, "cannot change a role in Docker Swarm yet")

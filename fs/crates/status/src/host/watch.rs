@@ -423,7 +423,7 @@ mod tests {
     #[tokio::test]
     async fn a_docker_that_waits_for_an_election_is_not_down() {
         let dir = tempfile::tempdir().unwrap();
-        let docker = DockerSocket::new(&dir.path().join("docker.sock"), true);
+        let docker = DockerSocket::new(&dir.path().join("docker.sock"));
         files::replace_file(&RealDisk, &bramble_swarm::pid_file(docker.path()), b"1", 0o600).unwrap();
         let listener = tokio::net::UnixListener::bind(docker.path()).unwrap();
         tokio::spawn(async move {

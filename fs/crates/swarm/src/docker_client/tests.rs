@@ -10,7 +10,7 @@ async fn serve(listener: &tokio::net::UnixListener, status: &str, body: &str) ->
 #[tokio::test]
 async fn paths_have_a_version_that_docker_accepts() {
     let dir = tempfile::tempdir().unwrap();
-    let docker = DockerSocket::new(&dir.path().join("docker.sock"), true);
+    let docker = DockerSocket::new(&dir.path().join("docker.sock"));
     let listener = tokio::net::UnixListener::bind(docker.path()).unwrap();
     for (offered, prefix) in [
         ("1.41", "/v1.41"),
@@ -46,15 +46,15 @@ async fn what_docker_says_is_understood() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("docker.sock");
     assert_eq!(
-        DockerSocket::new(&path, false).own().await,
+        DockerSocket::optional(&path).own().await,
         Err(DockerError::Absent)
     );
     assert!(matches!(
-        DockerSocket::new(&path, true).own().await,
+        DockerSocket::new(&path).own().await,
         Err(DockerError::Silent(..))
     ));
     let listener = tokio::net::UnixListener::bind(&path).unwrap();
-    let docker = DockerSocket::new(&path, true);
+    let docker = DockerSocket::new(&path);
 
     let manager = r#"{"Name":"pi-1","Swarm":{"NodeID":"n1","NodeAddr":"192.0.2.1","LocalNodeState":"active",
             "ControlAvailable":true,"Error":"","Cluster":{"ID":"s1"},"RemoteManagers":[
@@ -100,13 +100,15 @@ async fn what_docker_says_is_understood() {
         "{asked}"
     );
     // An invalid id never gets into a path.
-    assert!(docker.remove("../swarm").await.is_err() && docker.set_manager("", false).await.is_err());
+    assert!(
+        docker.remove("../swarm").await.is_err() && docker.set_role("", SwarmRole::Worker).await.is_err()
+    );
 }
 
 #[tokio::test]
 async fn an_update_that_is_out_of_sequence_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
-    let docker = DockerSocket::new(&dir.path().join("docker.sock"), true);
+    let docker = DockerSocket::new(&dir.path().join("docker.sock"));
     let listener = tokio::net::UnixListener::bind(docker.path()).unwrap();
     let (done, asked) = tokio::join!(docker.set_availability("n1", "drain", None), async {
         serve(&listener, "200 OK", r#"{"Version":{"Index":1}}"#).await;

@@ -211,7 +211,7 @@ impl Docker for SimulatedMachine {
         state.swarms.get_mut(&swarm).unwrap().retain(|node| node.id != id);
         Ok(())
     }
-    async fn set_manager(&self, _node_id: &str, _is_manager: bool) -> Result<(), DockerError> {
+    async fn set_role(&self, _node_id: &str, _role: SwarmRole) -> Result<(), DockerError> {
         unreachable!("the daemon of a manager does that")
     }
     async fn remove(&self, _node_id: &str) -> Result<(), DockerError> {
