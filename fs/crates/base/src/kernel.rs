@@ -4,12 +4,12 @@
 /// file (`fuse_file_mmap`). `scripts/debian/preinst` has the same limit.
 const VERSION_MIN: (u32, u32) = (6, 6);
 
+/// The kernel is too old. Contains its release, as `uname -r` prints it.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "Bramble needs Linux 6.6 or later, and this machine runs {0}: on Debian 12, install the package linux-image-6.12-arm64 \
      (or -amd64); on Raspberry Pi OS, run `apt full-upgrade`. Then reboot"
 )]
-/// The kernel is too old. Contains its release, as `uname -r` prints it.
 pub struct OldKernel(String);
 
 /// The first two numbers of the version.

@@ -1,5 +1,6 @@
-//! Two conventions about snapshots that several crates share: below which free space a device counts as short
-//! of it, and the names of the snapshots that Bramble takes by itself.
+//! Two conventions about snapshots (earlier states of the users' files) that several crates share: below
+//! which free space a device counts as short of it, and the names of the snapshots that Bramble takes by
+//! itself.
 //!
 //! These functions tell from its name alone why a snapshot exists:
 //!
@@ -13,7 +14,8 @@
 const SHORT_BYTES_MAX: u64 = 8 << 30;
 
 /// The free bytes below which a device of this size is short of space: a tenth, but at most 8 GiB. Snapshots
-/// may then be removed early, so that the cleaner has space to work in.
+/// may then be removed early, so that the *cleaner* has space to work in. It frees garbage by copying the
+/// live data away from it.
 #[must_use]
 pub fn short_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 10).min(SHORT_BYTES_MAX)

@@ -27,9 +27,10 @@ const THREAD_IDLE_MAX: Duration = Duration::from_millis(200);
 /// Stack of each thread, bytes.
 const STACK_BYTES: usize = 1 << 20;
 
-/// Creates a runtime that polls all its tasks on one thread: with two, each synced write costs a quarter more processor
-/// time, because they wake each other. Blocking calls have their own threads. While a task itself waits for the device,
-/// another thread polls the others ([`raftstore::blocking`]).
+/// Creates a runtime that polls all its tasks on one thread: with two, each synced write costs a quarter more
+/// processor time, because they wake each other. Blocking calls have their own threads. While a task itself
+/// waits for the device, another thread polls the others ([`raftstore::blocking`]). tokio can do that only in
+/// a multi-threaded runtime, so this is one with a single worker.
 pub fn one_thread(name: &str) -> io::Result<Runtime> {
     Builder::new_multi_thread()
         .worker_threads(1)

@@ -1,9 +1,9 @@
 //! The times of Raft's elections, of leases and of sessions. Three values give all others, and the build
 //! fails if the results lose the order on which the protocols rely.
 //!
-//! A node's leases and locks belong to its *session*. The node renews that with a *keep-alive* each second,
-//! which the leader *confirms* once a majority has shown that it still leads. Counted from the last confirmed
-//! keep-alive:
+//! A *lease* lets a node use a file without asking the others, until the leader *recalls* it. A node's leases
+//! and locks belong to its *session*. The node renews that with a *keep-alive* each second, which the leader
+//! *confirms* once a majority has shown that it still leads. Counted from the last confirmed keep-alive:
 //!
 //! | time | constant | what happens |
 //! |---|---|---|
@@ -12,15 +12,17 @@
 //! | 6 s | [`SESSION_TIMEOUT`] | The leader *suspends* the session: it can commit nothing, and others can get its leases. |
 //! | 3 min | [`SUSPENSION_MAX`] | The session ends, if no other node has wanted that earlier. |
 //!
-//! Safety rests on the first two rows, because no two nodes may use one lease. During an upgrade, nodes of
-//! two releases rely on each other's values. So a longer [`LEASE_VALIDITY`], or a shorter [`INVALID_AFTER`],
-//! needs a feature level: it may take effect only when all nodes know it.
+//! The suspension can come a little earlier ([`BLOCKING_MAX`]) or later ([`RECONNECT_TIME`]), but never
+//! before [`INVALID_AFTER`]. Safety rests on the first two rows, because no two nodes may use conflicting
+//! leases. During an upgrade, nodes of two releases rely on each other's values. So a longer
+//! [`LEASE_VALIDITY`], or a shorter [`INVALID_AFTER`], needs a feature level: it may take effect only when
+//! all nodes know it.
 //!
 //! docs/design/leases.md explains the protocol.
 
 use std::time::Duration;
 
-/// The leader sends each node a message at least this often.
+/// The period of the leader's heartbeats. It skips one for a follower that has just answered another message.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Each node renews its session this often.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,31 +102,35 @@ const _: () = {
 // Leases
 
 /// How long a node may use its leases after it has sent a keep-alive that a leader confirms. The leader
-/// counts its own times from when the keep-alive arrived, or from when it began to lead. Both are later than
+/// counts its own times from when the keep-alive arrived. A new leader counts from the last moment at which
+/// an earlier one can have confirmed a keep-alive, or from when it began to lead. All these are later than
 /// the sending, so the node stops first.
 pub const LEASE_VALIDITY: Duration = times(4.0, KEEP_ALIVE_INTERVAL);
-/// This long after such a keep-alive, the node has certainly stopped using its leases. No session expires earlier: even
-/// a refused connection may come from a firewall.
+/// This long after such a keep-alive, the node has certainly stopped using its leases. The leader never gives
+/// up on a silent session earlier, not even if the node refuses connections: a firewall may do that for a
+/// node that still runs.
 pub const INVALID_AFTER: Duration = times(1.25, LEASE_VALIDITY);
-/// A node whose leases have been invalid for this long has no majority. An election, even a repeated one, ends earlier.
+/// If a node's leases have been invalid for this long, it concludes that it has no majority. A mere election,
+/// even a repeated one, would have ended earlier.
 pub const ELECTION_GRACE: Duration = LEASE_VALIDITY;
-/// While a node's leases stay valid for this long, it lets the leader delay the answer to a keep-alive until
-/// the next periodic heartbeats.
+/// If a node's leases are valid for at least this much longer, its keep-alive is not urgent. The leader may
+/// then confirm it with the next periodic heartbeats, and need not send extra ones.
 pub const AMPLE_VALIDITY: Duration = sum(KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT);
-/// How long a starting node waits for the answer to its report of leases, which delays its next keep-alive.
+/// A starting daemon reports to the leader which leases it has taken over. It waits this long for the answer,
+/// and sends no keep-alive meanwhile.
 pub const LEASE_REPORT_TIMEOUT: Duration = KEEP_ALIVE_INTERVAL;
 /// Within this time after an election, the nodes have repeated their lease requests.
 pub const REQUESTS_REPEATED_WITHIN: Duration = KEEP_ALIVE_INTERVAL;
-/// A node that is far behind the log may leave a recall unanswered for this long. Then it counts as late, and
-/// the rules for silent nodes apply.
+/// A node that is far behind the log may leave a recall unanswered for this long. Then it stops its
+/// keep-alives, so that the leader treats it as silent, and others get its leases.
 pub const LAGGING_RECALL_MAX: Duration = KEEP_ALIVE_INTERVAL;
 /// How long a lease request waits for a suspended session, before the leader grants the lease without it.
 /// This is enough for a node that is alive: it needs no device to return a lease without uncommitted changes.
 pub const SILENT_RECALL_MAX: Duration = KEEP_ALIVE_INTERVAL;
 /// A node repeats the request of an application that waits for a lock this often.
 pub const LOCK_POLL_INTERVAL: Duration = times(5.0, KEEP_ALIVE_INTERVAL);
-/// After a node's request for a lock was refused, the node counts for this long as waiting for the entry that
-/// frees the lock. That covers the time until it asks again.
+/// After the leader has refused a node's request for a lock, it tells that node of each commit at once for
+/// this long, because the commit may free the lock. That covers the time until the node asks again.
 pub const BLOCKED_TIME: Duration = sum(LOCK_POLL_INTERVAL, KEEP_ALIVE_INTERVAL);
 
 const _: () = {
@@ -167,14 +173,15 @@ pub const OVERDUE_AFTER: Duration = times(3.0, KEEP_ALIVE_INTERVAL);
 pub const SILENT_AFTER: Duration = LEASE_VALIDITY;
 /// The leader suspends a session without a keep-alive for this long. These are the 6 seconds of docs/SEMANTICS.md.
 pub const SESSION_TIMEOUT: Duration = sum(INVALID_AFTER, KEEP_ALIVE_INTERVAL);
-/// How long other nodes wait for the leases of a session that has no lease connection to the leader. It is a
-/// little shorter than the session's timeout, which leaves time to commit the leader's decision.
+/// How long other nodes wait for the leases of a session that does not return them, as when it has no
+/// connection for recalls, or has not reported its leases to a new leader. It is a little shorter than the
+/// session's timeout, which leaves time to commit the leader's decision.
 pub const BLOCKING_MAX: Duration = SESSION_TIMEOUT.saturating_sub(HEARTBEAT_INTERVAL);
 /// Extra time for the keep-alive of a silent node that has answered the leader's probe. It may have to find
 /// the leader first.
 pub const RECONNECT_TIME: Duration = times(2.0, KEEP_ALIVE_INTERVAL);
-/// A suspended session repeats a refused proposal after this time, unless it is resumed earlier. Each attempt
-/// costs a log entry.
+/// A suspended session proposes a refused change again after this time, unless it is resumed earlier. Each
+/// attempt costs a log entry.
 pub const SUSPENDED_PAUSE: Duration = times(5.0, KEEP_ALIVE_INTERVAL);
 /// A start that makes no progress for this long has stalled. Other nodes can then take its locks.
 pub const START_STALL_MAX: Duration = times(2.5, SESSION_TIMEOUT);

@@ -2,10 +2,10 @@
 //!
 //! It times the two kinds of writes that Bramble makes, in a temporary file:
 //!
-//! 1. Small writes over existing bytes, each with a sync, as the journal makes them. Their mean time is the
-//!    sync latency.
-//! 2. Large sequential writes with one sync, as for chunks. Their size grows until one takes long enough to
-//!    be timed well, and the last one gives the write rate.
+//! 1. Small writes over existing bytes, each with a sync, as the journal (the write-ahead log) makes them.
+//!    Their mean time is the sync latency.
+//! 2. Large sequential writes with one sync, as for chunks, the pieces of large files. Their size grows until
+//!    one takes long enough to be timed well, and the last one gives the write rate.
 //!
 //! Both steps stop early on a slow device, so that the measurement neither delays the start nor wears the
 //! flash. The data is random, so that a device which compresses does not seem faster than it is.
@@ -35,8 +35,8 @@ const LARGE_WRITES: [usize; 4] = [256 << 10, 1 << 20, 4 << 20, 16 << 20];
 const LARGE_TIME_MIN: Duration = Duration::from_millis(250);
 /// Bytes of each part of a large write.
 const PIECE_BYTES: usize = 1 << 20;
-/// A measurement uses at most one part in this many of the free space.
-const FREE_SPACE_SHARE: u64 = 16;
+/// No large write exceeds the free space divided by this. All of them together take up to a third more.
+const FREE_SPACE_DIVISOR: u64 = 16;
 
 /// Measures the device with a file at `trial`, and removes that file. It writes at most 22 MiB, and much less
 /// on a slow device: 5 MiB within 1.5 seconds if the device does 60 requests and 10 MiB per second. Nothing
@@ -46,7 +46,7 @@ const FREE_SPACE_SHARE: u64 = 16;
 /// Those of the device; also `StorageFull` if there is too little space to measure anything.
 pub fn measure(disk: &dyn Disk, clock: &dyn Clock, trial: &Path) -> io::Result<DeviceSpeed> {
     let dir = trial.parent().unwrap_or(Path::new("."));
-    let budget_bytes = disk.space(dir)?.available_bytes / FREE_SPACE_SHARE;
+    let budget_bytes = disk.space(dir)?.available_bytes / FREE_SPACE_DIVISOR;
     if budget_bytes < LARGE_WRITES[0] as u64 {
         return Err(io::ErrorKind::StorageFull.into());
     }

@@ -1,11 +1,12 @@
-//! Facts about the device under a node's store: an SD card, a USB stick or a disk.
+//! Facts about the device under a node's *store*, the directory in which the node keeps everything. It is an
+//! SD card, a USB stick or a disk.
 //!
 //! This file has its speed, [`DeviceSpeed`]. Devices differ widely, so the sizes of batches
 //! (`bramble-write-behind`) and the rates of background work (`bramble-chunk`) depend on it. A node measures
 //! the speed at its first start, and saves it as a short text with a checksum.
 //!
-//! [`health`] reads the device's wear, [`weight`] decides its share of the chunks, and [`volatile`] detects a
-//! store that is only in memory.
+//! [`health`] reads the device's wear, [`weight`] decides its share of the cluster's file data, and
+//! [`volatile`] detects a store that is only in memory.
 
 pub mod health;
 mod measure;
@@ -21,7 +22,8 @@ pub use self::measure::measure;
 /// Measured speed of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceSpeed {
-    /// Time of a small write over existing bytes, with its fdatasync. The journal needs this for a batch.
+    /// Time of a small write over existing bytes, with its fdatasync. The write-ahead log needs at least this
+    /// long for each commit.
     pub sync_latency: Duration,
     /// Rate of large sequential writes.
     pub write_bytes_per_s: u64,

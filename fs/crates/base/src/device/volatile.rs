@@ -1,5 +1,6 @@
-//! Detects a store that lies in memory. There fsync succeeds, and a power cut still loses the data. So
-//! setting up a node and `bramble status` both check for it.
+//! Detects a *store*, the directory in which a node keeps everything, that lies in memory. There fsync
+//! succeeds, and a power cut still loses the data. So setting up a node and `bramble status` both check for
+//! it.
 //!
 //! The kernel's table of mounts tells: the store is on tmpfs or ramfs, or on an overlay filesystem whose
 //! writes go to one of these. The read-only mode of Raspberry Pi OS is such an overlay.
@@ -16,7 +17,8 @@ pub const DISPOSABLE_VARIABLE: &str = "BRAMBLE_DISPOSABLE_STORE";
 pub const IN_MEMORY_ADVICE: &str = "Put the store on a disk of its own. With raspi-config's overlay filesystem, also set \
      `overlayroot=tmpfs:recurse=0` in /boot/firmware/cmdline.txt, or the overlay covers that disk too";
 
-/// Whether `dir` lies in memory although its data should last.
+/// Whether `dir` lies in memory although its data should last. It is false if [`DISPOSABLE_VARIABLE`] says
+/// that the data need not last, or if the table of mounts cannot be read.
 #[must_use]
 pub fn loses_synced_data(dir: &Path) -> bool {
     if std::env::var(DISPOSABLE_VARIABLE).is_ok_and(|value| parse::boolean(&value) == Ok(true)) {

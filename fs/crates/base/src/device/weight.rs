@@ -1,4 +1,5 @@
-//! Computes a device's *weight*: the size with which it counts when the leader spreads chunks over the nodes.
+//! Computes a device's *weight*: the size with which it counts when the cluster's leader spreads *chunks*,
+//! the pieces of file data, over the nodes.
 //!
 //! The weight should be the space that Bramble can use, which is the device's size less what other processes
 //! have taken. But that changes all the time, and each change of a weight moves data between nodes. So the
@@ -6,10 +7,10 @@
 //!
 //! - It takes only certain values, the *steps*: the device's size, 90 % of that, 90 % of that again, and so
 //!   on.
-//! - It stays while the usable space is within a tenth of it.
+//! - It stays while the usable space is within a tenth of it, or while no other step is nearer.
 //! - It changes only after the usable space has been further away for 30 seconds.
 //!
-//! The daemon updates the weight for the statistics that its keep-alives carry to the leader.
+//! The daemon updates the weight for the statistics that it sends to the leader each second.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ const LOWEST_PART: u64 = 100;
 pub struct DeviceWeight {
     /// The present weight. `None` before the first update.
     bytes: Option<u64>,
-    /// When the usable space was last within a tenth of the weight.
+    /// When the weight last suited the usable space, by the second rule above.
     matched_at: Moment,
 }
 

@@ -6,7 +6,7 @@
 //!
 //! Scheduled snapshots are taken some seconds after the full hour. A person who says `14:00` means the one of
 //! 14:00:03, and not that of 13:00. So a time without seconds lasts for its whole minute, and a day includes
-//! the first minute after its midnight.
+//! the first minute of the next day.
 
 use std::cmp::Reverse;
 
@@ -37,8 +37,9 @@ pub trait SavedMoment {
 
     fn has_name(&self, name: &str) -> bool;
 
-    /// Whether any other one that fits is better. That holds for a backup that may be incomplete, and for the
-    /// snapshot of the files that a restore has replaced, which the administrator did not want.
+    /// Whether a restore should take this one only if no other one fits. That holds for a backup that may be
+    /// incomplete, and for the snapshot of the files that a restore has replaced, which the administrator did
+    /// not want.
     fn is_last_resort(&self) -> bool;
 }
 
@@ -147,6 +148,7 @@ fn parse_span(text: &str, now_s: i64, zone: &impl TimeZone) -> Result<Span, Mome
         return Ok(Span {
             // Only a later day is in the future. Today is not, although its end is.
             first_s: if day > today { i64::MAX } else { now_s },
+            // One second after 23:59:59 is midnight, whose minute still counts.
             last_s: second_of(day, end)? + 1 + ROUND_DELAY_S,
         });
     }

@@ -14,7 +14,8 @@ pub const ALIVE_XATTR: &str = "trusted.bramble.alive";
 /// An ending that a directory's name can have in the kernel's tables of mounts, and that their readers must
 /// remove.
 ///
-/// When another node removes a directory, this node repeats that in its kernel's cache. If a new directory
-/// has taken the name meanwhile, the removed one can get its old name with this ending. A restore then still
-/// finds its bind mounts by that name.
+/// When another node removes a directory, this node repeats the removal in its kernel's cache, and for that
+/// gives the directory its old name there. If another file has taken that name meanwhile, it uses the name
+/// with this ending. The tables of mounts show that name for bind mounts of the removed directory, so a
+/// restore can still find them.
 pub const DISPLACED_SUFFIX: &str = ".bramble-replay";

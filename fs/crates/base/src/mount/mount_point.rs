@@ -4,11 +4,13 @@
 //! filesystem, and writes to the machine's own disk. Two things prevent that:
 //!
 //! - The bare directory is made immutable ([`set_immutable`]).
-//! - A *dead* mount stays for as long as possible. That is a mount whose FUSE connection has ended, so that
+//! - A *dead* (or *stale*) mount is left in place. That is a mount whose FUSE connection has ended, so that
 //!   each call fails with ENOTCONN. A killed daemon leaves one, and so does [`abort`]. A starting daemon only
 //!   [checks](check) it, and [removes](prepare) it right before it mounts again.
 //!
-//! A new mount replaces only a dead mount of Bramble, never a living one or another filesystem.
+//! A new mount replaces only a dead mount of Bramble, never another filesystem, or a mount whose daemon
+//! answers. If no daemon answers within 5 seconds, [`check`] ends that mount's connection, which makes it a
+//! dead one.
 //!
 //! A daemon must never wait for its own mount. So the functions that it calls while it serves the mount use
 //! the kernel's table of mounts, and send no request to the filesystem. [`check_new`], [`check`] and
@@ -65,7 +67,8 @@ pub enum MountPointError {
     Io(PathBuf, io::Error),
 }
 
-/// What is at a mount point. `Dead` is the mount of a killed daemon.
+/// What is at a mount point. `Dead` is a mount whose FUSE connection has ended, of Bramble or of another
+/// filesystem.
 #[derive(Debug, PartialEq, Eq)]
 enum MountPointState {
     Directory { empty: bool },
@@ -88,6 +91,7 @@ pub fn check_new(path: &Path) -> Result<(), MountPointError> {
     match examine(path)? {
         // A removed node leaves its dead mount, which keeps applications off the bare directory. The new daemon replaces it.
         MountPointState::Dead if is_mounted(path)? => Ok(()),
+        // The dead mount is not Bramble's, so the administrator must remove it.
         MountPointState::Dead => Err(MountPointError::Stale(path.to_owned())),
         MountPointState::Directory { .. } if let Some(what) = mounted(path)? => {
             Err(MountPointError::Busy(path.to_owned(), what))
@@ -98,14 +102,14 @@ pub fn check_new(path: &Path) -> Result<(), MountPointError> {
 }
 
 /// Whether the mount of a killed daemon is still there.
-fn is_stale_mount(path: &Path) -> Result<bool, MountPointError> {
+fn is_dead_mount(path: &Path) -> Result<bool, MountPointError> {
     Ok(mounted(path)?.is_some_and(|kind| kind == MOUNT_TYPE) && examine(path)? == MountPointState::Dead)
 }
 
 /// Ends the mount of a killed daemon if calls there hang, and do not fail. That happens if the daemon's
 /// process for notifications still waits in the kernel, and so keeps the connection open: see
-/// `notify_process` in `bramble-fuse`. The test is a request that a running daemon answers at once, even
-/// without a quorum.
+/// `notify_process` in `bramble-fuse`. The test is a request that a running daemon answers at once, even if
+/// it cannot reach a majority of the nodes (a *quorum*).
 fn end_hanging_mount(path: &Path) -> Result<(), MountPointError> {
     if !is_mounted(path)? {
         return Ok(());
@@ -136,7 +140,7 @@ fn end_hanging_mount(path: &Path) -> Result<(), MountPointError> {
 /// disk.
 pub fn check(path: &Path) -> Result<(), MountPointError> {
     end_hanging_mount(path)?;
-    if is_stale_mount(path)? {
+    if is_dead_mount(path)? {
         Ok(())
     } else {
         prepare(path).map(drop)
@@ -145,7 +149,7 @@ pub fn check(path: &Path) -> Result<(), MountPointError> {
 
 /// Right before a mount: removes the mount of a killed daemon, but no other mount. Returns the absolute path.
 pub fn prepare(path: &Path) -> Result<PathBuf, MountPointError> {
-    if is_stale_mount(path)? {
+    if is_dead_mount(path)? {
         tracing::warn!(mount = %path.display(), "removing the stale mount of a killed daemon");
         detach(path)?;
     }
@@ -268,14 +272,16 @@ pub fn abort(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Unmounts lazily: the mount point is free at once, and files that are still open there fail.
+/// Unmounts lazily: the mount point is free at once. Files that are still open there fail once the FUSE
+/// connection has ended.
 pub fn detach(path: &Path) -> Result<(), MountPointError> {
     rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH)
         .map_err(|error| MountPointError::Io(path.to_owned(), error.into()))
 }
 
 /// Sets how far the kernel reads ahead in a file that is read sequentially. Its default is smaller than a
-/// chunk. This must not access the mounted filesystem, which may have to wait for a quorum.
+/// chunk, the unit in which Bramble stores file data. This must not access the mounted filesystem, which may
+/// have to wait for a quorum.
 pub fn set_read_ahead(path: &Path, bytes: u64) -> io::Result<()> {
     let table = mount_table::read_own()?;
     let device = find_device_numbers(&table, path).ok_or(io::ErrorKind::NotFound)?;

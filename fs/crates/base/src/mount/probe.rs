@@ -31,7 +31,8 @@ pub const COMMAND: &str = "probe-mount";
 pub const THIS_BINARY: &str = "/proc/self/exe";
 
 /// Runs one check at a time. While the filesystem does not answer, all callers wait for the same check. So
-/// `health` costs one process, however often it is called without a quorum.
+/// `bramble health` costs one process, however often it is called while the mount waits for a majority of the
+/// nodes (a *quorum*).
 pub struct MountProbe {
     command: Vec<OsString>,
     under_way: Mutex<Option<watch::Receiver<ProbeAnswer>>>,
@@ -124,6 +125,7 @@ async fn run(command: &[OsString]) -> Result<(), ProbeError> {
         Ok(())
     } else {
         let why = String::from_utf8_lossy(&output.stderr);
+        // The binary puts its name before each error.
         let why = why.trim().trim_start_matches("bramble: ");
         Err(ProbeError::Broken(why.to_owned()))
     }

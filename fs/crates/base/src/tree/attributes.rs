@@ -51,7 +51,8 @@ impl XattrSet {
         Ok(Self(values))
     }
 
-    /// Gives `file` exactly these attributes. Returns whether that has changed it.
+    /// Gives `file` exactly these extended attributes, except that a surplus label of SELinux stays. Returns
+    /// whether the file had different ones.
     pub fn write(&self, file: impl AsFd) -> Result<bool> {
         let path = path_of(&file);
         let present = Self::read(&file)?;
@@ -107,8 +108,8 @@ impl FileAttributes {
         Ok(Self::of(&stat_of(&file)?, XattrSet::read(&file)?))
     }
 
-    /// Gives `file` these attributes. Returns whether that has changed it. A different access time alone is
-    /// no reason for a change.
+    /// Gives `file` this owner, mode, times and extended attributes. Returns whether any of them differed. A
+    /// different access time alone does not count, and then stays.
     pub fn write(&self, file: impl AsFd) -> Result<bool> {
         let path = path_of(&file);
         let stat = stat_of(&file)?;

@@ -1,5 +1,7 @@
-//! Stops a large copy into the cluster, such as an import or a restore, before it fills the cluster or makes
-//! snapshots expire early. The applications that are running need both the space and their snapshots.
+//! Stops a large copy into the cluster, such as an import or a restore, before it fills the cluster or costs
+//! it snapshots. (Scheduled snapshots of the files expire by themselves. `df` offers their space as free, and
+//! Bramble removes them early if a write needs it.) The applications that are running need both the space and
+//! their snapshots.
 //!
 //! The size of the files does not tell whether they fit, because Bramble compresses them. So a copy begins in
 //! any case, perhaps after a [warning](FreeSpaceGuard::warning), and calls [`FreeSpaceGuard::check`] as it

@@ -1,8 +1,8 @@
-//! How commands such as import and restore read and write a directory tree as root.
+//! How commands such as import and restore read and write a directory tree as the superuser.
 //!
 //! Containers own the files of such a tree, and can replace any of them with a symbolic link at any moment. A
-//! command that followed the link would read or overwrite files of the host, as root. Checking a path first
-//! does not help, because it can change before its use.
+//! command that followed the link would read or overwrite files of the host, with all privileges. Checking a
+//! path first does not help, because it can change before its use.
 //!
 //! So an [`OpenTree`] keeps a descriptor of its root, and the kernel resolves each path from there with
 //! `openat2`. That call refuses links, and any path that leaves the root. Calls that create, move or remove a
@@ -32,7 +32,8 @@ pub fn path_of(file: impl AsFd) -> String {
     format!("/proc/self/fd/{}", file.as_fd().as_raw_fd())
 }
 
-/// Paths are relative to `root`. A path with a link in it gives ELOOP, and one into another mount gives EXDEV.
+/// Paths are relative to `root`. A path that leads through a link gives ELOOP. One into another mount gives
+/// EXDEV, except after [`OpenTree::entering_mounts`].
 pub struct OpenTree {
     pub root: OwnedFd,
     /// The name of the root in messages.
@@ -52,8 +53,9 @@ impl OpenTree {
         }
     }
 
-    /// Opens the tree at `path`. That path comes from the administrator, so it may contain links. The root is
-    /// not open for reading, as [`OpenTree::sync`] would need it.
+    /// Opens the tree at `path`. That path comes from the administrator, so it may contain links.
+    /// [`OpenTree::sync`] fails on such a tree, because its root is not open for reading.
+    /// [`OpenTree::subtree`] gives one that is.
     pub fn at(path: &Path) -> Result<Self> {
         Ok(Self::new(
             fs::open(
@@ -74,7 +76,8 @@ impl OpenTree {
         }
     }
 
-    /// The tree below the directory `path`, with its root open for reading.
+    /// The tree below the directory `path`, with its root open for reading. Its paths never enter other
+    /// mounts, even if those of this tree may.
     pub fn subtree(&self, path: &Path) -> Result<Self> {
         Ok(Self::new(self.open(path, OFlags::DIRECTORY)?, &self.show(path)))
     }
@@ -130,7 +133,7 @@ impl OpenTree {
             .collect())
     }
 
-    /// Only root can enter the new directory until it gets its attributes.
+    /// Only its owner, the superuser, can enter the new directory until it gets its attributes.
     pub fn make_directory(&self, path: &Path) -> Result<()> {
         let (dir, name) = self.parent(path)?;
         fs::mkdirat(dir, name, Mode::RWXU)
