@@ -8,8 +8,8 @@
 //! inode.
 //!
 //! The daemon must never wait for its own mount, so a child process makes the calls, and prints
-//! [`check_for_parent`]'s result. Without a quorum, that process hangs. So checks have a time limit, and only a few
-//! run at once.
+//! [`check_for_parent`]'s result. Without a quorum, that process hangs. So checks have a time limit, and only
+//! a few run at once.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -5,9 +5,9 @@
 //! open file or a bind mount keeps the old ones. It would go on with old data, and could also write to the
 //! restored files through an absolute path, as SQLite does with its journal.
 //!
-//! **Method.** The daemon calls [`ReplacedFileSearch::pass`] after each restore, and from time to time after the
-//! removal of a directory. A pass reuses the code for dead mounts. It treats the present mount as dead, but
-//! counts only the inodes that [`FileFates`] calls replaced. It kills the writers outside of containers,
+//! **Method.** The daemon calls [`ReplacedFileSearch::pass`] after each restore, and from time to time after
+//! the removal of a directory. A pass reuses the code for dead mounts. It treats the present mount as dead,
+//! but counts only the inodes that [`FileFates`] calls replaced. It kills the writers outside of containers,
 //! renews the machine's own bind mounts, ends the containers, and restarts the services.
 //!
 //! Invariants:
