@@ -11,7 +11,8 @@
 
 use crate::task;
 use std::ffi::OsString;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -131,8 +132,19 @@ async fn run(command: &[OsString]) -> Result<(), ProbeError> {
     }
 }
 
+/// What the separate process has found. It prints this text, and its parent passes that on.
+#[derive(Debug, thiserror::Error)]
+pub enum MountFault {
+    #[error("{0}")]
+    MountTable(mount_point::MountPointError),
+    #[error("{} is not mounted", .0.display())]
+    NotMounted(PathBuf),
+    #[error("{}: {error}", mount.display())]
+    Unreadable { mount: PathBuf, error: io::Error },
+}
+
 /// Runs one check, and may hang for as long as the mount does. Only the separate process calls this.
-pub fn check_mount(mount: &Path, target: ProbeTarget) -> Result<(), String> {
+pub fn check_mount(mount: &Path, target: ProbeTarget) -> Result<(), MountFault> {
     if target == ProbeTarget::Threads {
         // Any reply will do, also an error. It comes from the threads that serve the mount, or from the
         // kernel if they are gone. In that case, the daemon is already ending.
@@ -140,9 +152,9 @@ pub fn check_mount(mount: &Path, target: ProbeTarget) -> Result<(), String> {
         return Ok(());
     }
 
-    let kind = mount_point::mounted(mount).map_err(|error| error.to_string())?;
+    let kind = mount_point::mounted(mount).map_err(MountFault::MountTable)?;
     if kind.as_deref() != Some(mount_point::MOUNT_TYPE) {
-        return Err(format!("{} is not mounted", mount.display()));
+        return Err(MountFault::NotMounted(mount.to_owned()));
     }
 
     // The listing shows whether a daemon answers: the kernel may still have the attributes from one that has
@@ -150,7 +162,10 @@ pub fn check_mount(mount: &Path, target: ProbeTarget) -> Result<(), String> {
     std::fs::read_dir(mount)
         .and_then(|mut entries| entries.next().transpose())
         .map(drop)
-        .map_err(|error| format!("{}: {error}", mount.display()))
+        .map_err(|error| MountFault::Unreadable {
+            mount: mount.to_owned(),
+            error,
+        })
 }
 
 #[cfg(test)]
@@ -164,7 +179,9 @@ mod tests {
     #[test]
     fn says_what_is_not_mounted() {
         let dir = tempfile::tempdir().unwrap();
-        let why = check_mount(dir.path(), ProbeTarget::Tree).unwrap_err();
+        let why = check_mount(dir.path(), ProbeTarget::Tree)
+            .unwrap_err()
+            .to_string();
         assert!(why.contains("is not mounted"), "{why}");
         assert!(check_mount(dir.path(), ProbeTarget::Threads).is_ok());
     }

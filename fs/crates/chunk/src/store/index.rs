@@ -23,9 +23,9 @@
 //! - *Unused* blocks (decoded) are those that no file uses: 192.
 //! - *Garbage* blocks (stored) are what the cleaner frees at least. The used part takes at most 32 + 20
 //!   blocks, so they are 128 - 52 = 76.
-//! - *Unmeasured* blocks (stored) are the further garbage that there may be. The unused part takes at most 96
-//!   + 20 blocks, so they are 116 - 76 = 40. A *measurement* (`measurement.rs`) finds out what the used part
-//!   really takes, and so replaces that doubt with a figure.
+//! - *Unmeasured* blocks (stored) are the further garbage that there may be. The unused part takes at most
+//!   96 + 20 blocks, so they are 116 - 76 = 40. A *measurement* (`measurement.rs`) finds out what the used
+//!   part really takes, and so replaces that doubt with a figure.
 //!
 //! The bounds hold apart from rounding, and from differences within one of the 16 KiB *frames* in which a
 //! chunk is compressed. Each figure counts as 0 if it is below 1/32 of the record. A chunk to which no file

@@ -86,7 +86,11 @@ mod tests {
         assert_eq!(silent_after(700, &[1]), [("b".into(), 700)]);
         let allowed = ["a", "b", "c"].map(|name| check_name(&liveness, &nodes, name).is_ok());
         assert_eq!(allowed, [false, true, false]);
-        for count_again in [Liveness::become_leader, Liveness::restart, Liveness::note_join] {
+        for count_again in [
+            Liveness::become_leader,
+            Liveness::restart_timeouts,
+            Liveness::note_join,
+        ] {
             count_again(&liveness);
             assert_eq!(silent_after(14, &[1]), []);
             assert_eq!(silent_after(1, &[1]), [("b".into(), 15)]);
