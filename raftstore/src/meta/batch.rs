@@ -15,8 +15,12 @@ use crate::clock::Timestamp;
 
 /// Most operations in an [`Op::Batch`].
 pub const BATCH_ITEMS_MAX: usize = 4096;
-/// Most pieces in an [`Op::Flush`].
+/// Most pieces that `apply` accepts in an [`Op::Flush`].
 pub const FLUSH_PIECES_MAX: usize = 4096;
+/// Most pieces that a node puts into one [`Op::Flush`]. If a flush needs a second log entry, each piece that
+/// is done already costs one extent of that entry's budget again. With as many pieces as the budget has
+/// extents, the last one might never get further.
+pub const PROPOSED_PIECES_MAX: usize = 2048;
 /// Most inode numbers that one [`Op::ReserveInodes`] reserves.
 pub const RESERVED_INODES_MAX: u32 = 65_536;
 

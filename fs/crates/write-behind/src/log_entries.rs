@@ -7,8 +7,8 @@
 //! file is: in a *chunk*, an immutable piece of data that is stored already, or in the proposal's own
 //! payload.
 //!
-//! A log entry carries at most `CHUNK_BYTES_MAX` of payload, and an op at most `FLUSH_PIECES_MAX` pieces. So
-//! a batch can need several proposals, and a file several ops. The flusher commits them one after the other.
+//! A log entry carries at most `CHUNK_BYTES_MAX` of payload, and an op at most `PROPOSED_PIECES_MAX` pieces.
+//! So a batch can need several proposals, and a file several ops. The flusher commits them in their order.
 //!
 //! # Invariants
 //! - The items keep the order of the batch.
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use bramble_backend::ChunkGuard;
 use bramble_backend::mount_log::LoggedBatch;
 use bytes::{Bytes, BytesMut};
-use raftstore::meta::{BatchItem, CHUNK_BYTES_MAX, FLUSH_PIECES_MAX, Op, Piece, PieceData};
+use raftstore::meta::{BatchItem, CHUNK_BYTES_MAX, Op, PROPOSED_PIECES_MAX, Piece, PieceData};
 
 use super::dirty_file::{Contents, FileFlush};
 use super::pending::{Batch, Entry};
@@ -112,7 +112,7 @@ fn flush_ops(file: &FileFlush, pieces: &[Piece]) -> Vec<BatchItem> {
     let mut items = Vec::new();
     let mut rest = pieces;
     loop {
-        let (now, later) = rest.split_at(rest.len().min(FLUSH_PIECES_MAX));
+        let (now, later) = rest.split_at(rest.len().min(PROPOSED_PIECES_MAX));
         items.push(BatchItem {
             time: file.state.mtime.max(file.state.ctime),
             op: Op::Flush {

@@ -86,6 +86,8 @@ pub(super) fn check_time(time: Timestamp) -> Result<(), Fail> {
 /// Most extents that one operation frees or replaces, and most locks that it releases. The rest needs another
 /// log entry, because a node does nothing else while it applies one.
 const BUDGET: usize = 4_096;
+// Each repeat of a flush has at least half of the budget for new work.
+const _: () = assert!(2 * crate::meta::PROPOSED_PIECES_MAX <= BUDGET);
 /// The budget below feature level 2. It made fsync calls of other files wait for more than a second.
 const OLD_BUDGET: usize = 16_384;
 /// Bytes of a value, such as an extended attribute, that cost as much of the budget as one extent.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bramble_write_behind::WriteBehindOptions;
-use raftstore::meta::{AttrChange, Source, XattrMode};
+use raftstore::meta::{AttrChange, FLUSH_PIECES_MAX, Source, XattrMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -99,6 +99,49 @@ async fn the_third_sync_of_a_series_takes_the_other_synced_files() {
     write(&vfs, never_synced, 0, b"line").await;
     assert_eq!(sync(&[2, 3]).await, [8, 8, 8, 8, 3, 3, 3, 0]);
     assert_eq!(sync(&[4]).await, [8, 8, 8, 8, 8, 8, 8, 0]);
+}
+
+/// One log entry replaces a limited number of extents. A repeat of the entry pays again for each piece that is done, so it must have
+/// enough left to come further.
+#[test]
+fn the_most_pieces_of_one_flush_commit_although_the_last_one_needs_a_second_entry() {
+    let last_offset = 2 * (FLUSH_PIECES_MAX as u64 - 1);
+    let overwrite = async move {
+        let cluster = cluster();
+        let leader = LocalLeader::new(cluster.store());
+        let options = WriteBehindOptions {
+            age_max: Duration::MAX,
+            ..WriteBehindOptions::default()
+        };
+        let (_, vfs) = leased_node(&cluster, &leader, PosixLimits::for_write_behind(), options);
+        let (ino, _) = opened(&vfs, "fragmented").await;
+        // Two commits make two extents, which meet within the last piece.
+        for (offset, bytes) in [(0, last_offset as usize + 1), (last_offset + 1, 1)] {
+            write(&vfs, ino, offset, &vec![1; bytes]).await;
+            vfs.sync(ino, None).await.unwrap();
+        }
+
+        for offset in (0..last_offset).step_by(2) {
+            write(&vfs, ino, offset, &[2]).await;
+        }
+        write(&vfs, ino, last_offset, &[3, 3]).await;
+        vfs.sync(ino, None).await.unwrap();
+
+        let other = leased_vfs(&cluster, &leader, PosixLimits::for_write_behind());
+        read_all(&other, ino).await
+    };
+
+    // A flusher that repeats for ever never yields, so only another thread can notice that.
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        sender.send(runtime.unwrap().block_on(overwrite))
+    });
+    let bytes = receiver.recv_timeout(3 * PATIENCE).expect("the fsync returns");
+
+    let mut expected = [2, 1].repeat(FLUSH_PIECES_MAX - 1);
+    expected.extend([3, 3]);
+    assert_eq!(bytes, expected);
 }
 
 /// The mount log keeps each write until the commit, also a replaced one.
