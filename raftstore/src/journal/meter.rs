@@ -3,6 +3,9 @@
 //! It also shows how long the current write, or the current wait for free space, has lasted so far. The
 //! daemon detects a hanging or full device by that, before the call returns. All values are atomics, so
 //! reading them never waits for the thread that hangs.
+//!
+//! Only the journal's writer starts timers and calls `timed_sync`, one at a time. The code relies on that:
+//! two timers of one kind would erase each other's start, and the average is not updated atomically.
 
 use std::io;
 use std::sync::Arc;
@@ -62,7 +65,7 @@ impl Meter {
         }
     }
 
-    /// Starts to time a write and sync.
+    /// Marks a write and its sync as in progress, for [`Meter::waited`]. It records no duration.
     pub(super) fn time_write(&self) -> WaitTimer<'_> {
         self.start_timer(&self.write_since)
     }
@@ -78,7 +81,7 @@ impl Meter {
         WaitTimer(since)
     }
 
-    /// How long the current write and sync have taken so far.
+    /// How long the writer has waited for the device in its current write and sync. Zero if there is none.
     pub(super) fn waited(&self) -> Duration {
         self.time_since(&self.write_since)
     }
@@ -110,7 +113,7 @@ impl Meter {
         sync()
     }
 
-    /// Runs a sync that appends wait for. Counts and times it.
+    /// Runs a sync that appends wait for. Counts it, and adds its duration to the histogram and the average.
     pub(super) fn timed_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let start = self.clock.monotonic();
         let result = self.sync(sync);

@@ -1,10 +1,14 @@
-//! The middle step of the journal's recovery: replays the needed segments (its files) to rebuild Raft's log
-//! and vote in memory, and decides whether the journal is damaged. It only reads.
+//! Replays the segments (the files) of the journal to rebuild Raft's log and vote in memory, and decides
+//! whether the journal is damaged. It only reads. At a node's start, `recovery.rs` selects the needed
+//! segments, calls this, and then repairs the end of the log.
 //!
-//! A segment has *frames*, groups of records with one sync each, which are numbered across all segments. Its
-//! first record is the state that earlier segments have left, so the replay can start at any segment. Each
-//! but the newest ends with a *seal*, a frame that names the next segment by its *generation*, a number that
-//! rises with each use of a file.
+//! A segment has *frames*, groups of records with one sync each, which are numbered across all segments. A
+//! segment's first record is the state that earlier segments have left ([`HeadState`]), so the replay can
+//! start at any segment. Each segment but the newest ends with a *seal*, a frame that names the next segment
+//! by its *generation*, a number that rises with each use of a file.
+//!
+//! Files are reused, so old frames can lie after the end of the log. They do not pass as new ones, because
+//! all checksums start from the segment's `seed`, which depends on its generation.
 //!
 //! A frame that is not intact is either a *torn tail*, which a crash has interrupted and nobody has
 //! acknowledged, or damage to acknowledged records. The order of the writer's steps tells them apart:
@@ -35,6 +39,7 @@ use crate::raft::{Entry, LogId, Vote};
 pub(super) struct Replay {
     pub(super) log: Log,
     pub(super) vote: Option<Vote>,
+    /// The newest entry that a frame's header names as committed.
     pub(super) committed: Option<LogId>,
     pub(super) frames: u64,
     pub(super) torn_tail: Option<TornTail>,
@@ -105,11 +110,13 @@ impl Replay {
             state.check_transition(segment, next, &end, newest)?;
             reseal_at = Some(end.offset);
         }
+        // Not reached: `live` is not empty, and the loop returns at its last segment.
         Err(newest.damaged(0, "the segments do not follow one another"))
     }
 
     /// The position from which the writer continues.
     pub(super) fn tail(&self) -> Tail {
+        // `bounds` are the indexes that the log contains. The entries below `committed_end` are committed.
         let bounds = *self.log.bounds();
         Tail {
             segment: Arc::clone(&self.end.segment),
@@ -249,6 +256,8 @@ impl ReplayState {
             RecordKind::TruncateAfter => self.log.truncate_after(decode(segment, offset, record)?),
             RecordKind::Purge => {
                 let purge: PurgeBody = decode(segment, offset, record)?;
+                // The purged entries below `trusted_end` are known to be committed, so files may still use
+                // the data in them.
                 self.log.purge(purge.upto, purge.trusted_end);
             }
             RecordKind::State => {

@@ -5,8 +5,9 @@
 //!
 //! - A panic of the engine's library becomes [`KvError::Damaged`], because some libraries panic on damaged
 //!   files.
-//! - The first failure *poisons* the engine: all later calls return it without reaching the engine. A full
-//!   device is no failure. Nor is an *expired* snapshot, a view of the rows that the engine has given up
+//! - The first *failure*, an error for which [`KvError::is_final`] holds, *poisons* the engine: all later
+//!   calls that can fail return it without reaching the engine. Two errors are not final, and fail only their
+//!   own call: a full device, and an *expired* snapshot, a view of the rows that the engine has given up
 //!   because too much has changed since.
 //! - A callback hears of that failure exactly once. Through it, the daemon learns that it must end.
 
@@ -96,8 +97,9 @@ impl Engine for Guarded {
         self.poison.run(|| self.engine.flush())
     }
 
-    // The next three calls return only hints, and cannot report an error. After a panic they return a
-    // harmless value, and poison nothing.
+    // The next three calls return only hints, and cannot report an error. They reach even a poisoned engine.
+    // After a panic they return a harmless value, and poison nothing. `must_wait` tells whether the next
+    // write would wait for the device, and `true` only makes the caller write on a thread of its own.
 
     fn lacks_space(&self) -> bool {
         contain(|| self.engine.lacks_space()).unwrap_or(false)

@@ -11,6 +11,13 @@
 //! - `write.rs` and `replication.rs` make a new chunk durable.
 //! - `read.rs` finds a good copy, and `balanced_read.rs` the fastest one.
 //! - `serve.rs` answers the requests of other nodes.
+//!
+//! Two rules protect copies from being dropped too early, and each has state here:
+//!
+//! - A node that has told another one about its copy keeps it for a while (`promises.rs`).
+//! - A writer stores a chunk before it commits the reference to it. So a chunk without references stays until
+//!   its writer has committed a *low watermark*: a chunk number below which it adds no first reference
+//!   (`low_watermark.rs`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -112,7 +119,10 @@ pub struct ChunkReplicator {
     pub(super) local_reads: LocalReads,
     /// Reads of the page cache. They have their own limit, so they do not wait behind reads of the device.
     pub(super) cache_reads: LocalReads,
+    /// Estimates which node will answer a read first.
     pub(super) balancer: Balancer,
+    /// Recognises small reads of neighbouring chunks, which the kernel's read-ahead on one device serves
+    /// best.
     pub(super) sequential_reads: SequentialReads,
     /// Locks that let only one task at a time fetch a chunk. The others wait, and then find it on this node.
     fetching: Mutex<HashMap<ChunkId, Weak<tokio::sync::Mutex<()>>>>,
@@ -120,20 +130,23 @@ pub struct ChunkReplicator {
     pub(super) arriving: Arriving,
     /// The nodes that have recently failed to store a copy in time.
     pub(super) silent: SilentNodes,
-    /// About the longest time that recent chunks have needed for their first copy on another node.
+    /// About the longest time that recent chunks have needed for their first copy on another node. A write
+    /// compares with it to tell that a replica is late.
     pub(super) copy_time: Mutex<Duration>,
     /// Counts the copies that this node keeps although it is no replica.
     pub(super) handoff: Arc<HandoffCopies>,
     /// The copies that this node has told other nodes about, and must keep for a while.
     pub(super) promises: Promises,
-    /// Notified when a chunk without references cannot be dropped, because its writer has not yet declared
-    /// that it will add none. `low_watermark.rs` then declares that for this node's chunks.
+    /// Notified when a chunk without references waits for its writer's low watermark. `low_watermark.rs` then
+    /// commits this node's mark. That helps if this node is the writer. Any other writer does the same for
+    /// its chunks.
     pub(super) low_watermark_needed: Notify,
-    /// This node has written a chunk without a copy of its own. It would not notice that such a chunk waits
-    /// for the same declaration, so it checks regularly.
+    /// This node has written a chunk that only other nodes store. Its background work never meets that chunk,
+    /// and so would not notice that the chunk waits for this node's low watermark. With this flag,
+    /// `low_watermark.rs` regularly checks whether the mark is behind.
     pub(super) has_unwatched_chunks: AtomicBool,
     /// The number of running reads and writes, to which repair, scrubbing and compaction give way. It counts
-    /// the applications' writes and all calls of `read`, also those that move data to free space.
+    /// the applications' writes and all calls of `read`, also those that copy data in order to gain space.
     foreground: AtomicUsize,
     /// Damaged local copies that reads have found. The repair loop takes the receiver when it starts.
     repair_requests: mpsc::Sender<ChunkId>,
@@ -193,8 +206,9 @@ impl ChunkReplicator {
         }
     }
 
-    /// Files with a payload in the log of which no node has a good copy. Only the leader knows them, since it
-    /// moves payloads out of the log.
+    /// Files with a payload in the log of which no node has a good copy. Only the leader knows them: it
+    /// copies payloads into ordinary chunks, so that the log can be deleted, and so finds the unreadable
+    /// ones.
     #[must_use]
     pub fn damaged_files(&self) -> Vec<Ino> {
         let files = self.damaged_files.lock();
@@ -217,7 +231,8 @@ impl ChunkReplicator {
         Foreground(&self.foreground)
     }
 
-    /// Nodes that should store the chunk.
+    /// The nodes of the chunk's placement group, which should store it. It makes no exception for payloads,
+    /// unlike [`ChunkReplicator::is_replica`].
     pub(super) fn replicas(&self, id: ChunkId) -> Result<Vec<NodeId>, KvError> {
         self.view.group_nodes(id.placement_group())
     }
@@ -235,7 +250,8 @@ impl ChunkReplicator {
         }
     }
 
-    /// Writes this node's copy of a new chunk, as a replica or as a handoff node.
+    /// Writes this node's copy of a new chunk, as a replica or as a handoff node. `origin` decides how much
+    /// space the device must keep free, and `caching` whether the chunk stays in the page cache.
     pub(super) fn store_new(
         &self,
         id: ChunkId,
@@ -259,7 +275,8 @@ impl ChunkReplicator {
     /// this node has recently told another node about it (`promises.rs`).
     pub(super) fn drop_surplus(&self, id: ChunkId) -> bool {
         self.promises.drop_unless_made(id, || {
-            // The simulation checks each such event.
+            // The simulation checks each such event. The field `promise` names the rule that it checks, and
+            // is unrelated to `promises`.
             tracing::trace!(promise = "chunk surplus", id.session, id.seq);
             self.store.remove(id);
         })
@@ -275,7 +292,8 @@ impl ChunkReplicator {
         self.repair_receiver.lock().take()
     }
 
-    /// Answers a small read on the calling thread, if its bytes are in this node's memory.
+    /// Answers a small read on the calling thread, if its bytes are in this node's memory. A `len` of 0,
+    /// which means "to the end", is left to the ordinary read, because the size is not known here.
     pub(super) fn read_memory(&self, id: ChunkId, offset: u32, len: u32) -> Option<Bytes> {
         if !(1..=MEMORY_READ_BYTES_MAX).contains(&len) {
             return None;
@@ -289,7 +307,8 @@ impl ChunkReplicator {
         self.store.read_cached(id, offset, len)
     }
 
-    /// Reads this node's chunk store on a blocking thread.
+    /// Reads this node's chunk store on a blocking thread. `LocalReads::run` returns `None` while the node
+    /// shuts down. Here and below, the copy then counts as missing.
     pub(super) async fn read_local(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, ReadError> {
         if !self.store.contains(id) {
             return Err(ReadError::Missing(id));

@@ -7,16 +7,26 @@
 //!
 //! **Method.** Both libraries follow one protocol. Each process holds a read lock on one byte of that file
 //! while it has the mapping. Before that, it asks for the write lock of the byte, to learn whether it is
-//! alone and must build the memory anew. `lock.rs` passes each lock request here, and this file recognises
-//! the protocol by the byte and the file's name. While another node holds the read lock:
+//! alone and must build the memory anew. This file recognises the protocol by the byte and the file's name.
+//! While another node holds the read lock:
 //!
 //! - A request for the write lock waits, even if it is a non-blocking one. An error would be worse: some
-//!   applications take it for a damaged database. After the wait, the process is alone.
-//! - A request for the read lock is refused. After a wait, its process would trust the memory that a dead
-//!   node has left.
+//!   applications take it for a damaged database. After the wait, the process is alone. The FUSE layer calls
+//!   [`Vfs::wait_for_shared_memory`] for that, before it takes the lock.
+//! - A request for the read lock is refused: `lock.rs` treats the result of `shared_memory_blocker` as a
+//!   conflicting lock. If the request waited instead, its process would trust the memory that a dead node has
+//!   left.
 //!
-//! A process that has opened the database only for reading, such as a viewer, waits longer, so that a service
-//! which restarts gets the database back first. The command `status` reports the waiters.
+//! Two nodes can find the database free at the same time. So `lock.rs` checks again after it has got the
+//! lock, and takes it back if the other node has one too. The later node always sees the earlier lock.
+//!
+//! A node can take and release locks in its memory, under a *lease* on the file. Other nodes see them only
+//! once they are *committed* to the replicated metadata. So each check includes a *question*,
+//! `refresh_shared_locks`, which recalls the leases and so makes their holders commit. A lock's *session*
+//! identifies its node.
+//!
+//! A *read-only process*, one that has opened the database only for reading, such as a viewer, waits longer,
+//! so that a service which restarts gets the database back first. The command `status` reports the waiters.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -31,7 +41,7 @@ use super::name_search::{NameSearch, SearchedName};
 use super::vfs::present;
 use super::{FsError, LockRequest, Vfs};
 
-/// Files in [`MemoryFiles`]. A search finds a forgotten name again.
+/// Most names that [`MemoryFiles`] remembers. [`NameSearch`] finds a forgotten one again in the directories.
 const FILES_MAX: usize = 256;
 const WARNINGS_MAX: usize = 16;
 /// A waiter asks the other node for its locks again after the time that it has waited so far, divided by
@@ -40,11 +50,12 @@ const QUESTION_PAUSE_DIVISOR: u32 = 8;
 const QUESTION_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Between its questions, a waiter reads the committed locks at this interval.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
-/// After a wait, a reader gets a database that has been free for this long. Otherwise a viewer or a backup
-/// job would take it from its service at the next restart, even days later.
+/// A read-only process that had to wait gets the database only once that has been free for this long. A
+/// viewer or a backup job can wait for days behind a service. Without this delay, it would take the database
+/// while the service restarts, and lock the service out.
 const RESTART_TIME: Duration = Duration::from_secs(60);
-/// A reader gives way only after a wait of this length. A shorter wait was for an application that takes
-/// turns with it, and not for a service.
+/// A read-only process gives way only after a wait of this length. A shorter wait was for an application that
+/// takes turns with it, and not for a service.
 const TURN_TIME_MAX: Duration = Duration::from_secs(1);
 /// The first process of a database begins its recovery within this time after it has marked its use.
 const RECOVERY_BEGUN_AFTER: Duration = Duration::from_secs(1);
@@ -52,7 +63,8 @@ const RECOVERY_BEGUN_AFTER: Duration = Duration::from_secs(1);
 /// A library that shares memory through a file.
 struct MemoryLibrary {
     name: &'static str,
-    /// Pairs of suffixes: that of the shared memory's file, and the one that the data file has in its place.
+    /// Pairs of suffixes. The name of the shared memory's file ends with the first. Replacing that by the
+    /// second gives the name of the data file: `app.db-shm` becomes `app.db`.
     suffixes: &'static [(&'static [u8], &'static [u8])],
     /// Each process holds a read lock on this byte while it has the mapping.
     in_use_byte: u64,
@@ -140,7 +152,7 @@ impl MemoryLibrary {
 /// What this node knows about the files that may be shared memory.
 #[derive(Default)]
 pub(super) struct MemoryFiles {
-    /// The files that may be shared memory, the least recently used first.
+    /// The files that may be shared memory, in the order of their last `put`. The first is forgotten first.
     names: Mutex<VecDeque<(Ino, SearchedName)>>,
     /// By inode and lock owner. Each waiter is a request of the kernel, which limits their number.
     waiters: Mutex<BTreeMap<(Ino, u64), MemoryWaiter>>,
@@ -210,8 +222,8 @@ impl Vfs {
         interrupted: impl Future<Output = ()>,
         only_reads: impl FnOnce(Ino) -> F,
     ) -> Result<(), FsError> {
-        // A request for the read lock is refused. After a wait, its process would trust what a dead node has
-        // left.
+        // A request for the read lock does not wait. It goes on to `lock.rs`, which refuses it if another
+        // node uses the database.
         if !request.exclusive {
             return Ok(());
         }
@@ -285,7 +297,7 @@ impl Vfs {
 
     /// Whether another node takes the free database within [`RESTART_TIME`]. If a process of this node opens
     /// the database meanwhile, the wait ends early, because the waiter can share it with that process. But
-    /// that process must first finish its recovery, in which it builds the shared memory: a reader without a
+    /// that process must first finish its recovery, in which it builds the shared memory: a waiter without a
     /// busy timeout would fail during it, and `sqlite3 .dump` would write an empty dump.
     async fn is_taken_soon(&self, request: &LockRequest, library: &MemoryLibrary) -> Result<bool, FsError> {
         let end = Instant::now() + RESTART_TIME;
@@ -312,14 +324,17 @@ impl Vfs {
         Ok(true)
     }
 
-    /// Waits until no other node uses the database. The outer loop asks the holder's node, which also shows
-    /// an uncommitted release. The inner loop only reads the committed locks, until the next question is due.
+    /// Waits until no other node uses the database. The outer loop asks the holder's node, through
+    /// `shared_memory_blocker`, which also shows an uncommitted release. The inner loop only reads the
+    /// committed locks, until the next question is due.
     async fn wait_until_free(&self, request: &LockRequest, waiter: &MemoryWaiter) -> Result<(), FsError> {
         let begun = Instant::now();
         let mut is_logged = false;
         while self.shared_memory_blocker(request).await?.is_some() {
             let question_at =
                 Instant::now() + QUESTION_PAUSE_MIN.max(begun.elapsed() / QUESTION_PAUSE_DIVISOR);
+            // If the holder's node has fallen silent, `end_if_silent` has the leader end its session, which
+            // frees its locks. It returns true if that has happened.
             while let Some(held) = self.remote_use(request.ino, waiter.library)?
                 && Instant::now() < question_at
                 && !self.backend.end_if_silent(held.owner.session).await?
@@ -342,12 +357,13 @@ impl Vfs {
             return Ok(None);
         };
         let ino = request.ino;
+        // `present` fails with ESTALE if the file is gone.
         let read_inode = || present(&self.backend.reader(), ino);
         let known = self.memory_files.get(ino);
 
         // First rule other files out from this node's copy of the metadata, so that their locks do not make
-        // other nodes give up the file's lease. The size in this node's copy is at least as new as the file's
-        // open.
+        // other nodes give up the file's lease. The size in that copy is at least as new as the file's open,
+        // and it decides only for a file whose name is not known.
         let may_be_owned = match &known {
             Some(name) => library.owns(name),
             None => (library.fits_size)(read_inode()?.size),
@@ -356,6 +372,7 @@ impl Vfs {
             return Ok(None);
         }
 
+        // The question to the other nodes. After it, the copy shows all their locks.
         self.backend.refresh_shared_locks(ino).await?;
         let inode = read_inode()?;
         let Some(held) = self.remote_use(ino, library)? else {
@@ -367,9 +384,11 @@ impl Vfs {
 
         let name = match known {
             Some(name) => name,
-            // The file has another name, or the kernel got its name from a listing or from an earlier daemon.
+            // No lookup has shown a name with a library's suffix. Either the file has none, or the kernel got
+            // the name from a listing or from an earlier daemon. So search the file's directory tree.
             None => Box::pin(self.name_search().in_project(&inode)).await?,
         };
+        // "Refused" includes a request for the write lock, for which the caller waits.
         let is_refused = library.owns(&name);
         self.memory_files.put(ino, name);
 

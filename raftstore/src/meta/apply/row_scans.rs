@@ -1,10 +1,25 @@
-//! Row scans: the background passes that clean up after a removed snapshot, a clone or restore that has ended
-//! (a *copy*), a directory that is no volume or quota any more (a dissolved *project*), and an upgrade.
+//! Row scans: background passes over many rows of the metadata. A *project* is a directory tree with an id,
+//! such as a volume or a directory with a quota. The kinds of scan are:
+//!
+//! - `SnapshotGc` cleans up after a removed snapshot.
+//! - `Copy` deletes the working rows (`CopyWork`) of a clone or restore that has ended.
+//! - `Project` clears the id of a project that has ended from its inodes, so that they are plain again.
+//!
+//! The other kinds bring old rows up to a new *feature level*, the version of the rules that all nodes apply:
+//!
+//! - `CrossProjectFiles` and `CrossProjectNames` find hard links from one project to files of another. They
+//!   do the same work, but only the first makes all new snapshots full copies while it runs.
+//! - `Reservations` counts the bytes that files have allocated and not written.
+//! - `NeedlessRows` deletes saved versions that no snapshot needs.
 //!
 //! Such work can touch any number of rows, and a node applies nothing else during a log entry. So the
 //! operation that causes it only stores a [`RowScan`], with its kind and its next key. The leader proposes
 //! [`scan_rows`] until none is left, and each entry handles a limited number of rows. A new leader continues
 //! from the stored key.
+//!
+//! A scan is stored under the number of its snapshot or project. Those come from one counter, or from a
+//! separate range, so they do not collide. The scans for feature levels have fixed numbers: 0, and the two
+//! highest.
 //!
 //! The most important kind is the *snapshot GC*. A snapshot copies nothing: when a row changes, its old
 //! version is saved under the number of the newest snapshot, and older snapshots that have no version of
@@ -24,6 +39,7 @@ use super::step::{Fail, Step, unfit};
 fn prefix_of(id: ProjectId, kind: RowScanKind) -> Vec<u8> {
     match kind {
         RowScanKind::CrossProjectFiles | RowScanKind::CrossProjectNames => keys::table(Table::EntryByName),
+        // The snapshot's list of its saved rows. The table `SavedRow` has the versions themselves.
         RowScanKind::SnapshotGc { .. } => keys::saved_key(id, b""),
         RowScanKind::Copy => keys::of_project(Table::CopyWork, id),
         RowScanKind::Reservations => keys::table(Table::Extent),
@@ -68,7 +84,8 @@ impl Step<'_, '_> {
                 self.put_saved(row, heir.snapshot, &saved)?;
             }
             // The heir's version may now equal the next one, as for a name that has come and gone. Without
-            // this, a snapshot that stays for a year would collect the names of all hourly ones.
+            // this, a snapshot that stays for a year would inherit, from each removed hourly snapshot, the
+            // directory entries of short-lived files.
             if self.context.level >= MINIMAL_HISTORY_LEVEL {
                 self.delete_if_repeated(row, heir.snapshot, &own.unwrap_or(saved))?;
             }
@@ -77,10 +94,12 @@ impl Step<'_, '_> {
     }
 }
 
-/// Continues the row scan with the lowest number, for up to `rows_max` rows.
+/// Continues the row scan with the lowest number, for up to `rows_max` rows. `Reply::Done` means only that
+/// this step is done. The scan has ended once its row is gone.
 ///
-/// A snapshot GC is stored under its snapshot's number. So removed snapshots are cleaned up oldest first, and
-/// the heir is never a removed one. It is looked up again for each log entry.
+/// A snapshot GC is stored under its snapshot's number, and later snapshots have higher numbers. So removed
+/// snapshots are cleaned up oldest first, and the heir is never a removed one. It is looked up again for each
+/// log entry.
 pub(super) fn scan_rows(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fail> {
     let Some((id, RowScan { kind, next_key })) = history::first_row_scan(step.txn)? else {
         return Ok(Reply::Done);

@@ -1,28 +1,39 @@
 //! The writing side of snapshots: saves the old value of each row that an operation changes, if a snapshot
 //! shows it.
 //!
-//! A snapshot copies nothing. It is a number in the *history* (the list of snapshots) of a *project*: a
-//! directory tree, such as a volume, whose inodes all store its number. It shows the first saved version of a
-//! row whose number is at least its own, or else the present row (`history/mod.rs`). So a row must be saved
-//! once after each snapshot, at its first change.
+//! A *project* is a directory tree, such as a volume. Each of its inodes stores the project's id. A snapshot
+//! copies nothing: it is only a new, higher number in the project's *history*, the list of its snapshots.
+//! These numbers have the type [`ProjectId`] too.
+//!
+//! Old versions of a row are saved under the numbers of snapshots. Snapshot N shows the first version that is
+//! saved under N or higher, or else the present row (`history/mod.rs`). With the snapshots 5, 6 and 7 and one
+//! version under 6, both 5 and 6 show that version, and 7 shows the present row. So a row must be saved once
+//! after each snapshot, at its first change.
 //!
 //! Single operations need not know that. At the end of each, [`Step::save_replaced_rows`] takes the changed
 //! inodes, names, extended attributes and extents from the transaction's undo list. It saves their old values
-//! under the number of the newest snapshot (the *keeper*), unless that has a version already. A saved extent
-//! refers to its chunk, and so keeps it alive. A version can also say that the row did not exist. After a
-//! snapshot's removal, the *snapshot GC* (`row_scans.rs`) passes its versions on to the next older one, or
-//! deletes them.
+//! under the number of the *keeper*, unless that has a version already. The keeper is the newest snapshot
+//! that needs the row: simply the newest one, except for a deleted file. A saved extent refers to its chunk,
+//! and so keeps it alive. A version can also say that the row did not exist. After a snapshot's removal, the
+//! *snapshot GC* (`row_scans.rs`) passes its versions on to the next older one, or deletes them.
 //!
-//! The plain directories, *outside* of all volumes, have a history of their own. A file can be in both: if
-//! its directory became a volume later, or through a hard link. Each history is handled separately.
+//! The plain directories, *outside* of all volumes, have a history of their own, the *outside history*, which
+//! is stored under `NO_PROJECT` (0). A file can be in both histories: if its directory became a volume later,
+//! or through a hard link. Each history has its own range of numbers, and never reads a version of the other.
+//! So the rule above is applied to each separately.
+//!
+//! The constants `*_LEVEL` are *feature levels*. The cluster's level says which rules all its nodes know, so
+//! each newer rule applies only from its level on. `UNDO_LEVEL` has brought the outside history, and has
+//! nothing to do with the undo list.
 //!
 //! These rules keep the saved rows few:
 //!
 //! - Inodes that are newer than the snapshot cost nothing.
 //! - A row that comes and goes between two snapshots leaves nothing.
-//! - The rows of a deleted file that was still open are saved only for the newest snapshot that shows it with
-//!   a name.
-//! - A move of bytes to another chunk saves nothing. The snapshots follow it.
+//! - The rows of a deleted file that was still open (an *orphan*) are saved only for the newest snapshot that
+//!   shows it with a name. No path in a later snapshot leads to that file.
+//! - A move of bytes to another chunk saves nothing. A snapshot that shows the present row finds the same
+//!   bytes at their new location. A saved version stays as it is, and keeps its own chunk alive.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -42,9 +53,9 @@ use super::step::{Fail, Step, add_to_total, signed, unfit};
 /// Most snapshots in the history of a project, with removed ones whose rows still wait for the snapshot GC.
 const HISTORY_POINTS_MAX: usize = 4 * SNAPSHOTS_MAX;
 
-/// The newest snapshot of a history that is not removed, followed by the removed ones after it. Those still
-/// matter, because it shows the versions that are saved under their numbers until the snapshot GC has moved
-/// them.
+/// The newest snapshot of a history that is not removed, followed by the removed ones after it. The removed
+/// ones still matter: until the snapshot GC has run, versions remain under their numbers, and the first
+/// snapshot of the tail shows those.
 pub(super) type HistoryTail = Vec<HistoryPoint>;
 
 /// What decides which snapshots need the old rows of an inode that an operation has touched.
@@ -66,8 +77,8 @@ impl RowInode {
         }
     }
 
-    /// The arguments for `history_tail`. For the history outside, a file with a name there counts as a plain
-    /// file.
+    /// The arguments for `history_tail`. For the outside history, a file with a name in a plain directory
+    /// counts as a plain file.
     fn tail_key(self, kind: HistoryKind) -> (HistoryKind, ProjectId) {
         match kind {
             HistoryKind::Outside if self.may_have_outside_name => (kind, NO_PROJECT),
@@ -76,7 +87,8 @@ impl RowInode {
     }
 }
 
-/// Whether the newest snapshot may contain the inode. It has none whose number was given out after it.
+/// Whether the newest snapshot may contain the inode. Inode numbers only rise, so an inode from `next_ino` on
+/// was created after the snapshot.
 fn covers(tail: &[HistoryPoint], ino: Ino) -> bool {
     tail.first().is_some_and(|newest| ino < newest.next_ino)
 }
@@ -85,15 +97,17 @@ impl Step<'_, '_> {
     /// The snapshots of one history that may show the inodes of a project.
     fn history_of(&mut self, (kind, project): (HistoryKind, ProjectId)) -> Result<Vec<HistoryPoint>, Fail> {
         let mut points = match kind {
-            // Nothing is saved for an operation that has not committed yet, or before this method existed.
+            // A node also runs operations speculatively, in its memory, before they are in the log. That
+            // saves nothing. Nor do the feature levels at which each snapshot was a full copy.
             _ if self.context.speculative || self.context.level < SAVED_ROWS_LEVEL => return Ok(Vec::new()),
             HistoryKind::Volume if project == NO_PROJECT => return Ok(Vec::new()),
             HistoryKind::Volume => return Ok(history::points(self.txn, project)?),
             HistoryKind::Outside => history::points(self.txn, NO_PROJECT)?,
         };
 
-        // Snapshots of the plain directories include directories with quotas. They show any other project
-        // only if they were taken while it was still a plain directory.
+        // Snapshots of the plain directories include directories with quotas, and projects that are being
+        // turned back into plain directories (`Dissolving`). They show any other project only if they were
+        // taken while it was still a plain directory.
         if !points.is_empty()
             && project != NO_PROJECT
             && let Some(record) = self.projects.record(self.txn, project)?
@@ -137,7 +151,8 @@ impl Step<'_, '_> {
     }
 
     /// The field `parent` for a plain inode that joins a project. A file with several names may keep one of
-    /// them outside, so it gets the mark for that.
+    /// them outside, so it gets the mark for that. Only directories need `parent`, so files store the mark
+    /// there.
     pub(super) fn parent_in_project(&self, inode: &Inode) -> Ino {
         if inode.kind != FileKind::Directory && inode.nlink > 1 && self.context.level >= UNDO_LEVEL {
             OUTSIDE_NAME_MARK
@@ -213,9 +228,10 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Records this log entry as the first change after `snapshot`, which has just got its first saved row.
-    /// Older snapshots without a change so far get the same. Schedules use this to skip a volume that has not
-    /// changed.
+    /// Records this log entry as the first change after `snapshot`, whose saved rows have just grown from 0
+    /// bytes. That can happen again after deletions, but an entry that is recorded already stays. Older
+    /// snapshots without a change so far get the same. The schedules for automatic snapshots use this to skip
+    /// a volume that has not changed.
     fn note_first_change(&mut self, source: ProjectId, snapshot: ProjectId) -> Result<(), Fail> {
         let mut points = history::points(self.txn, source)?;
         points.retain(|point| !point.is_removed && point.snapshot <= snapshot);
@@ -249,6 +265,7 @@ impl Step<'_, '_> {
 
         self.events.push(Event::Snapshots);
         if source == NO_PROJECT {
+            // The list of the directories that this snapshot hides.
             self.txn.delete(keys::of_project(Table::LeftOut, snapshot).into());
         }
         self.begin_row_scan(snapshot, RowScanKind::SnapshotGc { source })
@@ -313,7 +330,7 @@ impl Step<'_, '_> {
         last: ProjectId,
     ) -> Result<(), Fail> {
         let new = self.txn.get(row)?;
-        // The version that the keeper shows, if one is saved.
+        // The version that the keeper shows, if one is saved: the first one from the keeper's number on.
         let first = match keeper {
             // The usual case: no higher number exists, so it reads one key. A scan would visit every level of
             // the engine's LSM tree.
@@ -324,6 +341,9 @@ impl Step<'_, '_> {
             None => None,
         };
 
+        // There are three outcomes. The keeper needs the old value, so it is saved. Or the row still exists,
+        // and there is nothing to do. Or the row was deleted, and `newest` becomes its newest saved version,
+        // which may be needless now.
         let newest = match (first, keeper) {
             // The first change since the snapshot. A move of bytes is exempt: the snapshot shows the same
             // bytes at their new location.
@@ -337,7 +357,9 @@ impl Step<'_, '_> {
             // No version needs to be saved. If the row was deleted, the remaining arms find its newest
             // version.
             _ if new.is_some() => return Ok(()),
+            // No version can be newer than one under the highest number.
             (Some(version), _) if version.0 == last => Some(version),
+            // Older feature levels look no further. Newer ones search all numbers of this history.
             _ if self.context.level < MINIMAL_HISTORY_LEVEL => return Ok(()),
             _ => history::versions(
                 self.txn,
@@ -398,9 +420,11 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Applies the rules of [`MINIMAL_HISTORY_LEVEL`] to the versions that earlier levels have saved of a
-    /// row.
+    /// Deletes the versions of a row that feature levels before [`MINIMAL_HISTORY_LEVEL`] have saved
+    /// needlessly: those that repeat the next version, and those of a deleted file after its keeper.
     pub(super) fn delete_needless_versions(&mut self, row: &[u8]) -> Result<(), Fail> {
+        // `NO_PROJECT` is the lowest number, so this reads all versions. Their size counts against the budget
+        // of the log entry.
         let mut versions: Vec<_> = history::versions(self.txn, row, NO_PROJECT, VersionOrder::OldestFirst)
             .collect::<Result<_, _>>()?;
         self.spend_for_value(versions.iter().flat_map(|(_, saved)| saved).map(Bytes::len).sum());
@@ -436,6 +460,7 @@ impl Step<'_, '_> {
                 .txn
                 .scan(keys::saved_since(row, kind.numbers().start), true)
                 .next();
+            // The key of a saved row ends with its snapshot's number.
             last.map(|pair| history::last_project(&pair?.0)).transpose()
         });
         Ok([of_volume?, outside?])

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 const PAGE_BYTES: usize = 4096;
-/// Memory behind the last payload that is kept for the next ones.
+/// Memory after the last payload that is kept for the next ones.
 const SPARE_BYTES: usize = 2 << 20;
 
 /// Which parts of the area are in use. All offsets count from its start.
@@ -26,7 +26,8 @@ pub(super) struct PayloadSpace {
     free: BTreeMap<usize, usize>,
     /// Everything from this offset on is unused.
     end: usize,
-    /// The end of the pages that may have been written, and so take memory.
+    /// The end of the pages that may have been written, and so take memory. See `release_reserved` for an
+    /// exception.
     touched: usize,
     /// Everything below this belongs to an earlier log.
     reserved: usize,
@@ -51,8 +52,9 @@ impl PayloadSpace {
         self.touched = self.reserved;
     }
 
-    /// The earlier log is not needed any more, so its block can be used again. Its memory is not returned to
-    /// the system here.
+    /// The earlier log is not needed any more, so its block can be used again. The range that `give_back` may
+    /// return is not punched out. Those pages then keep their memory although they lie above `touched`, until
+    /// the area has grown over them and shrinks again.
     pub(super) fn release_reserved(&mut self) {
         let len = std::mem::take(&mut self.reserved);
         if len > 0 {
@@ -80,12 +82,12 @@ impl PayloadSpace {
         Some(offset)
     }
 
-    /// Frees a payload. If much memory behind the last payload is unused now, returns that range, which the
+    /// Frees a payload. If much memory after the last payload is unused now, returns that range, which the
     /// caller should punch out of the file.
     pub(super) fn give_back(&mut self, mut offset: usize, len: usize) -> Option<Range<usize>> {
         let mut len = len.next_multiple_of(PAGE_BYTES);
 
-        // Merge with the gaps before and behind it.
+        // Merge with the gaps before and after it.
         if let Some((before, free)) = self
             .free
             .range(..offset)

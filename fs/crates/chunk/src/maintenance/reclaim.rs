@@ -1,20 +1,21 @@
 //! Reclaiming: drops the copies of chunks that this node no longer needs. There are two kinds.
 //!
 //! A chunk is *dead* if no file refers to it, and no op (a change in the Raft log) ever will
-//! (`StateView::fate`). The log reports each chunk that loses its last reference. The node keeps it for
-//! another `dead_grace`, or for 2 s if it is short of space, because a reader may just have read its name. A
-//! chunk without references is only *undecided* while its writer may still propose an op that refers to it,
-//! and is then checked again later.
+//! (`StateView::fate`). The log reports each chunk that loses its last reference, which makes it only a
+//! *candidate*. The node keeps a candidate for another `dead_grace`, or for 2 s if it is short of space,
+//! because a reader may just have read its name. A chunk without references is only *undecided* while its
+//! writer may still propose an op that refers to it, and is then checked again later. So a candidate can
+//! become live again, but a dead chunk cannot.
 //!
 //! A copy is *surplus* if the chunk is live, this node is not one of its *replicas* (the nodes that should
-//! store it), and all replicas have it. That ends a handoff copy, which this node took for a full, silent or
-//! slow replica. It also ends the copy of a former replica, after the leader has moved the chunk to other
-//! nodes. The code calls both kinds handoff copies.
+//! store it), and all replicas have it. Until then it is a *handoff copy*. Either this node took it in place
+//! of a full, silent or slow replica, or this node was a replica before the leader moved the chunk to other
+//! nodes.
 //!
-//! No event reports surplus copies, chunks that never got a reference, or chunks that a crash has brought
-//! back. So the loop also makes a *walk* over all local chunks: after a start, after a change of the nodes or
-//! of the chunks' placement, after a writer's session with the cluster has ended, each hour, and more often
-//! while handoff copies remain.
+//! No event reports surplus copies, chunks that never got a reference, or dropped chunks that a crash has
+//! brought back, since the store does not record removals. So the loop also makes a *walk* over all local
+//! chunks: after a start, after a change of the nodes or of the chunks' placement, after a writer's session
+//! with the cluster has ended, each hour, and more often while handoff copies remain.
 //!
 //! # Invariants
 //!
@@ -55,8 +56,8 @@ pub(crate) struct Garbage {
     /// The number of live chunks that this node should not store, the surplus ones included.
     handoff: u64,
     /// The walk must be repeated soon, because no event will say when some chunk can go. That holds for a
-    /// repaired copy of a payload (the data of a small write), and for a handoff copy without a reference
-    /// yet.
+    /// payload (the data of a small write, which the store has only if the copy in the Raft log needed
+    /// repair), and for a handoff copy without a reference yet.
     needs_walk: bool,
 }
 
@@ -160,7 +161,7 @@ impl Maintainer {
     }
 
     /// Returns what can be dropped of one page of chunks, and where the next page starts. Asks the replicas
-    /// of the handoff copies among them.
+    /// of the handoff copies among them, and marks the dead chunks as garbage in the store's counts.
     pub(crate) async fn garbage(
         self: &Arc<Self>,
         after: Option<ChunkId>,
@@ -171,8 +172,9 @@ impl Maintainer {
         for (replicas, chunks) in handoff {
             garbage.handoff += chunks.len() as u64;
 
-            // While a cluster grows, a chunk can have fewer replicas than fsync promises copies. This node's
-            // copy is then still needed.
+            // `durable_copies` is the number of copies that an fsync needs, at least a majority of the
+            // voters. While a cluster grows, a chunk can have fewer replicas than that. This node's copy is
+            // then still needed.
             if replicas.len() < self.replicator.durable_copies(replicas.len())? {
                 continue;
             }
@@ -247,12 +249,14 @@ impl Maintainer {
     /// Returns those of `chunks` that all `replicas` have. Returns none if a replica does not answer.
     async fn on_all(&self, replicas: &[NodeId], mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         let transport = &self.replicator.transport;
-        // Each question to a dead node would wait for its timeout.
+        // `nearest` leaves out the nodes that are unreachable or very slow. Each question to such a node
+        // would wait for its timeout.
         if transport.nearest(replicas).len() < replicas.len() {
             return Vec::new();
         }
 
         for replica in replicas {
+            // With its answer, the replica promises to keep these copies for a while.
             match transport.has(*replica, chunks.clone()).await {
                 Ok(present) => {
                     let present: BTreeSet<ChunkId> = present.into_iter().collect();
@@ -289,19 +293,20 @@ impl Maintainer {
         for (id, fate) in fates {
             match fate {
                 Fate::Dead => {
+                    // An event that the simulation checks. It has nothing to do with the replicas' promises.
                     tracing::trace!(promise = "chunk dead", id.session, id.seq);
                     self.replicator.store.remove(id);
                 }
                 Fate::Undecided => {
-                    // The chunk waits for its writer's promise that no op will refer to it. The writer may be
-                    // this node, even if only other nodes store the chunk, so renew this node's promise
-                    // (`low_watermark.rs`).
+                    // The chunk waits until its writer declares that no op will refer to it. The writer may
+                    // be this node, even if only other nodes store the chunk, so renew this node's
+                    // declaration (`low_watermark.rs`).
                     self.replicator.low_watermark_needed.notify_one();
                     if self.replicator.store.contains(id) {
                         undecided.push(id);
                     }
                 }
-                // The chunk has got a reference again, so it must stop counting as garbage.
+                // The candidate was not dead, and has a reference now, so it must stop counting as garbage.
                 Fate::Live => self.watcher.recount(id),
             }
         }

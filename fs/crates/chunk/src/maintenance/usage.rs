@@ -1,6 +1,9 @@
 //! Counts how many bytes of each local chunk the files use, and tells the store. The rest is garbage, which
 //! `df` offers as free, and which the *cleaner* frees by copying the used bytes elsewhere.
 //!
+//! Used bytes are of two kinds. *Expiring* bytes are used only by snapshots that Bramble removes by itself.
+//! All other used bytes and all other snapshots are *lasting*.
+//!
 //! The log reports each chunk that loses or gains users, so usually only those are counted again. A *walk*
 //! over all chunks is needed after a start, after events were lost (a full queue, a failed count, a Raft
 //! snapshot), and after the removal of a lasting snapshot. A chunk is counted in up to two steps:
@@ -13,9 +16,13 @@
 //! A partly used chunk counts as fully used while it is *unsettled*, which means that its writer may still
 //! commit changes that refer to more of it. It is counted again after later log entries.
 //!
-//! The same steps find the bytes that only *expiring* snapshots use, those that Bramble removes by itself
-//! (`expiring.rs`). All other snapshots and used bytes are *lasting*. The *keepers* are the list of snapshots
-//! that tells the two apart.
+//! The same steps find the expiring bytes (`expiring.rs`). They ask for the *keeper* of each part: the file
+//! itself, a lasting snapshot, or a *span* of consecutive expiring snapshots. [`Keepers`] is the list of
+//! snapshots that gives the answer.
+//!
+//! The first walk can take minutes, and a restart must not change `df`. So the loop saves the totals of
+//! garbage and of expiring bytes in small files, the *notes*. The next daemon *inherits* these totals, and
+//! uses them until it has counted for itself.
 //!
 //! The counts are not replicated, and may be out of date. A wrong count can cost a needless copy or a wrong
 //! figure in `df`, but no chunk is deleted because of it.
@@ -45,7 +52,8 @@ const SURVEY_CHUNKS_MAX: usize = 32_768;
 const SURVEY_PAUSE_FACTOR: u32 = 200;
 /// The same on a device that is short of free space.
 const SHORT_SURVEY_PAUSE_FACTOR: u32 = 20;
-/// The same while a write waits for free space, or after an application has asked for the space of its deletion.
+/// The same while a write waits for free space, or after a caller has asked for a prompt count
+/// (`hurry_survey`).
 const URGENT_SURVEY_PAUSE_FACTOR: u32 = 2;
 /// A survey has one bit for this many bytes of a chunk.
 const SURVEY_UNIT_BYTES: u64 = 4096;
@@ -81,6 +89,7 @@ struct SurveyedChunk {
     used: UsedParts,
     /// The parts that remain when all expiring snapshots are gone.
     lasting: UsedParts,
+    /// The snapshots that hold the largest expiring part. All expiring bytes are attributed to them.
     expiring: LargestPart,
 }
 
@@ -137,8 +146,8 @@ impl Maintainer {
 
             // A failed count has lost the changes that it took from the watcher.
             open.needs_walk |= counted.is_err();
-            // The first round includes a survey, because none has caused a pause yet. So after it, this
-            // daemon's own figure of the expiring bytes replaces the one that the last daemon saved.
+            // The first round has also done any survey that was needed, because no pause applied yet. So now
+            // this daemon's own figure of the expiring bytes replaces the one that the last daemon saved.
             if counted.is_ok() && !self.has_counted.swap(true, Ordering::Relaxed) {
                 store.drop_inherited_expiring();
             }
@@ -150,7 +159,8 @@ impl Maintainer {
             if compared_at.elapsed() >= self.grace() {
                 // A chunk has stayed unsettled for a whole *grace*, the time for which a dead chunk is kept.
                 // Its writer may be this node, and may propose nothing more. No event reports such a chunk,
-                // so ask for the proposal that settles it (`low_watermark.rs`).
+                // so ask this node to commit its *low watermark*: the chunk number below which it will use no
+                // further bytes. That settles its chunks (`low_watermark.rs`).
                 if !earlier_unsettled.is_disjoint(&open.unsettled) {
                     self.replicator.low_watermark_needed.notify_one();
                 }
@@ -190,6 +200,7 @@ impl Maintainer {
             changes.chunks.append(&mut open.unsettled);
         }
         self.count(changes.chunks, changes.shared, open).await?;
+        // The watcher numbers its changes. Wake those who wait for the counts to include this number.
         self.counted_changes.send_replace(changes.number);
         Ok(())
     }
@@ -215,7 +226,7 @@ impl Maintainer {
         self.measure_all().await.expect("measure");
     }
 
-    /// Counts all live chunks. The walk of reclaiming finds the dead ones.
+    /// Counts all chunks that have references. `reclaim.rs` finds the others, in a walk of its own.
     async fn count_all(self: &Arc<Self>, open: &mut OpenCounts) -> Result<(), KvError> {
         let mut after = None;
         loop {
@@ -224,6 +235,8 @@ impl Maintainer {
                     let page = maintainer.replicator.view.chunk_uses(after, PAGE_CHUNKS)?;
                     let mut found = OpenCounts::default();
                     let keepers = maintainer.keepers()?;
+                    // The expiring bytes that this page finds are taken off the inherited total. Otherwise
+                    // they would count twice.
                     maintainer.replicator.store.deduct_from_inherited(|| {
                         page.iter().try_for_each(|chunk| {
                             maintainer.count_one(chunk, EarlierCount::Outdated, &keepers, &mut found)
@@ -250,8 +263,8 @@ impl Maintainer {
         shared: BTreeSet<ChunkId>,
         open: &mut OpenCounts,
     ) -> Result<(), KvError> {
-        // Leave out repaired copies of payloads (small writes in the log), because no event says when files
-        // stop using them.
+        // Leave out payloads, the data of small writes, because no event says when files stop using them.
+        // They normally lie in the Raft log, and the store has only repaired copies.
         chunks.retain(|id| id.payload_index().is_none() && self.replicator.store.contains(*id));
         if chunks.is_empty() {
             return Ok(());
@@ -286,7 +299,8 @@ impl Maintainer {
         Ok(())
     }
 
-    /// Counts one chunk by its references. Adds it to `open` if that count is not final.
+    /// Counts one chunk by its references. Adds it to `open` if that count is not final. `earlier` says
+    /// whether the lasting bytes that the last count found are still an upper bound.
     fn count_one(
         &self,
         chunk: &ChunkUse,
@@ -305,7 +319,8 @@ impl Maintainer {
         let mut used_bytes: u64 = parts().sum();
         if used_bytes == 0 {
             match view.fate(id)? {
-                // The chunk did not count as garbage yet, so no event has told reclaiming about it.
+                // `set_used_bytes` returns the bytes that have just become garbage. If there are any, no
+                // event has reported this chunk, so tell `reclaim.rs`, which drops it.
                 Fate::Dead if store.set_used_bytes(id, 0) > 0 => self.watcher.add_dead(id),
                 Fate::Dead => {}
                 // The chunk has just got its first reference, or may still get one. Count it again later.
@@ -330,6 +345,7 @@ impl Maintainer {
         }
         store.set_used_bytes(id, used_bytes);
 
+        // This stores an estimate of the expiring bytes, and returns whether a survey could improve it.
         if self.count_expiring(chunk, len, earlier, keepers)? {
             if view.is_settled(id)? {
                 open.to_survey.insert(id);
@@ -359,7 +375,8 @@ impl Maintainer {
                 Ok(())
             })?;
 
-            // A chunk that has died meanwhile is counted already.
+            // Skip a chunk that has died meanwhile, and so counts as garbage already. The store returns
+            // `None` for a chunk that no file uses.
             chunks.retain(|id, _| store.used_bytes(*id).is_some());
             for (id, chunk) in chunks {
                 store.set_used_bytes(id, chunk.used.bytes());

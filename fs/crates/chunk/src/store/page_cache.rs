@@ -3,13 +3,13 @@
 //! A *cached* read answers only from the page cache. Waking another thread and waiting for its answer costs
 //! several times as much as copying a page, so the thread that has received a request tries this read itself.
 //! That thread must not wait for a device that hangs. So the read uses only packs (files of chunks) that are
-//! open already, and `DiskFile::read_cached_at`. It verifies the bytes as any read does, by the checksums in
-//! the header of the chunk's *record* in the pack, but treats each failure as a miss. The ordinary read that
-//! follows reports real damage.
+//! open already, and `record_read.rs` reads them with `DiskFile::read_cached_at`, which fails instead of
+//! waiting. It verifies the bytes as any read does, by the checksums in the header of the chunk's *record* in
+//! the pack, but treats each failure as a miss. The ordinary read that follows reports real damage.
 //!
-//! An *exact* read avoids the kernel's read-ahead. When a reader spreads its reads over three nodes,
-//! read-ahead on each would fetch bytes that another node delivers. So this read first asks the kernel to
-//! load exactly the blocks that it needs, and then makes an ordinary read, which finds them in the cache.
+//! An *exact* read avoids the kernel's read-ahead. When a reader spreads its reads over the nodes that have a
+//! copy, read-ahead on each would fetch bytes that another node delivers. So this read first asks the kernel
+//! to load exactly the blocks that it needs, and then makes an ordinary read, which finds them in the cache.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ struct PackedPart {
 
 impl ChunkStore {
     /// As [`ChunkStore::read`], but only if the bytes are in the page cache, and good. Does not wait for the
-    /// device. Here a `len` of 0 does not mean "to the end".
+    /// device. A `len` of 0 means no bytes here, while for `read` it means all up to the end.
     pub(crate) fn read_cached(&self, id: ChunkId, offset: u32, len: u32) -> Option<Bytes> {
         let (record, wanted) = self.cached_record(id, offset, len)?;
         record.read(wanted).ok()
@@ -58,8 +58,9 @@ impl ChunkStore {
         Some((record, offset..end))
     }
 
-    /// As [`ChunkStore::read`], without the kernel's read-ahead. That would waste the device's time on bytes that
-    /// other nodes read.
+    /// As [`ChunkStore::read`], without the kernel's read-ahead. That would waste the device's time on bytes
+    /// that other nodes read. With a `len` of 0, the read goes to the end of the chunk, but the body is not
+    /// loaded ahead, so read-ahead can happen.
     pub(crate) fn read_exactly(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, ReadError> {
         if let Some(part) = self.packed_part(id, offset, len) {
             match part.body.clone() {
@@ -84,6 +85,7 @@ impl ChunkStore {
         let size = location.size();
         let end = offset.checked_add(len).filter(|end| *end <= size.len)?;
         let header = at_block(location.block())..at_block(location.block() + 1);
+        // Compression has saved no blocks, so the chunk is stored raw.
         let body = if size.saved_blocks == 0 {
             Some(header.end + u64::from(offset)..header.end + u64::from(end))
         } else {

@@ -2,9 +2,9 @@
 //!
 //! The type of the request selects the method and the connection ([`PeerRequest`]), so a caller needs only
 //! [`Peers::call`] with an address, or [`ClusterParts::call`] with a node id. A failed call is not repeated,
-//! because only the caller knows whether that is safe. The exception is [`Peers::call_leader`], which follows
-//! one referral by a node that has done nothing. In all signatures, `listen` is the address on which a node
-//! listens.
+//! because only the caller knows whether that is safe. The exception is [`Peers::call_leader`], which repeats
+//! it once: if the callee is not the leader, it does nothing and names the leader, so a second call there is
+//! safe. In all signatures, `listen` is the address on which a node listens.
 
 use std::time::Duration;
 
@@ -36,7 +36,9 @@ pub enum CallError {
 impl From<CallError> for WireError {
     fn from(error: CallError) -> Self {
         match error {
+            // `Unknown` means that the outcome is unknown.
             CallError::TimedOut => Self::Unknown(error.to_string()),
+            // The callee could not understand the request, and has done nothing.
             CallError::Unsupported => Self::Malformed(error.to_string()),
             CallError::Failed(error) => error,
         }
@@ -144,7 +146,8 @@ impl Peers {
     }
 
     /// Calls the node on `listen`. If that node answers that another one leads, repeats the call there, once.
-    /// `limit` covers both calls. `caller` is the id of this node.
+    /// `limit` covers both calls. `caller` is the id of this node. It is for a daemon that is not running as
+    /// a member, such as one that asks to rejoin.
     pub async fn call_leader<R: PeerRequest>(
         &self,
         caller: NodeId,

@@ -5,9 +5,10 @@
 //! the leader's stream of append requests to one node (`raft_network.rs`), and only pauses before it takes
 //! the next request. Raft puts all entries of the pause into that request.
 //!
-//! There is no pause while the node votes, while it lacks committed entries, or while its applications may
+//! There is no pause if the node is a voter, while it lacks committed entries, or while its applications may
 //! wait for a commit, which the leader assumes for a second after each proposal, read or message about leases
-//! from it.
+//! from it. After a lock was refused to the node, the leader assumes it for longer: until the node is due to
+//! ask again. [`CommitWaiters`] keeps track of both.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use tokio::time::Instant;
 
 use super::commit_reports::{AppendRequest, CommitWaiters};
 
-/// Time between two groups. It also bounds what a learner lacks when one of its applications becomes active:
-/// the first request of that application waits until the learner has synced one group.
+/// Time between two groups. An idle learner lags by about this much. When an application there becomes
+/// active, its first request waits until the learner has synced the entries of that time.
 const GROUP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the requests for `target`, with pauses between them. The requests themselves do not change.
@@ -35,6 +36,7 @@ pub(super) fn group_entries(
         start,
         move |(mut requests, waiters, is_learner, pause_end)| async move {
             if let Some(pause_end) = pause_end {
+                // The pause ends early as soon as the node counts as waiting for a commit.
                 let _ = tokio::time::timeout_at(pause_end, waiters.until_waiting(target)).await;
             }
 
@@ -84,6 +86,7 @@ mod tests {
             Duration::ZERO,
             "it lacks committed entries"
         );
+        // It has caught up, so a pause comes before each of the three requests.
         assert_eq!(time_of_three().await, 3 * GROUP_INTERVAL);
 
         let ask = async {
@@ -96,6 +99,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(5)).await;
         assert_eq!(time_of_three().await, Duration::ZERO, "it waits for a lock");
         tokio::time::advance(Duration::from_secs(5)).await;
+        // The node waits no more. The first of the three pauses has run out during the jump of the clock.
         assert_eq!(time_of_three().await, 2 * GROUP_INTERVAL);
 
         IS_LEARNER.store(false, Ordering::Relaxed);

@@ -1,9 +1,13 @@
 //! Opens TCP connections to other nodes, whose addresses may be host names.
 //!
-//! The address behind a name can change, so each new connection looks the name up again. But the cluster must
-//! not depend on the router that resolves the names. So if a lookup fails or takes over 500 ms, the
-//! connection uses the addresses from the last successful one. A slow lookup goes on in the background, and a
-//! later connection takes its result.
+//! The address behind a name can change, so connections look the name up again and again. But the cluster
+//! must not depend on the DNS server. So if a lookup fails or takes over 500 ms, the connection uses the
+//! addresses from the last successful one. A slow lookup goes on in the background, and the next connection
+//! takes its result, however old, instead of starting another lookup. An outdated address cannot lead to a
+//! stranger, because the caller then authenticates the peer with TLS.
+//!
+//! A lost first packet must not delay a connection for long. So a further attempt to connect starts every 300
+//! ms, while the earlier ones go on. The first attempt that ends decides.
 //!
 //! `peers.rs` opens all its connections through [`HostNames`].
 
@@ -26,11 +30,11 @@ use tower::{BoxError, ServiceExt as _};
 
 use crate::silent_peers;
 
-/// If a lookup takes longer, the last known addresses are used: the router that resolves the names may be
-/// down.
+/// If a lookup takes longer, the last known addresses are used: the DNS server may be down.
 const LOOKUP_PATIENCE: Duration = Duration::from_millis(500);
 /// Time between two attempts to connect. TCP itself repeats a lost first packet only after a second. A node
-/// whose link has just come back may have less time than that to renew its session.
+/// whose link has just come back may have less time than that to renew its *session* with the leader, on
+/// which its file locks depend.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A running or finished lookup, for which several connections can wait.

@@ -4,7 +4,8 @@
 //! it renews with a *keep-alive* to the leader each second. A new leader must not give away the leases of a
 //! silent node before they have run out. They run out a fixed time after the last keep-alive that an earlier
 //! leader has confirmed, but the new leader does not know when that was. Counting from the election would be
-//! safe, but would make each failover seconds longer.
+//! safe, but would make each failover seconds longer. The nodes exchange ages, not times, so their clocks
+//! need not agree. They must only drift by less than 10 %, as for all leases.
 //!
 //! So each node notes when it hears from a leader, and a leader notes each keep-alive. A new leader asks the
 //! voters for their last contact before its term, and takes the latest among the answers of a majority
@@ -78,7 +79,9 @@ impl LeaderContacts {
     }
 
     /// Returns the time since the last contact in a term before `term`. This is final only once this node's
-    /// Raft has reached `term`: from then on it acknowledges nothing from earlier leaders.
+    /// Raft has reached `term`: from then on it acknowledges nothing from earlier leaders. If there has been
+    /// a contact in a term after `term`, the result can be too short. That is safe, because the new leader
+    /// then waits longer.
     #[must_use]
     pub fn age_before(&self, term: u64) -> Duration {
         let last = self.last();

@@ -2,7 +2,9 @@
 //!
 //! A chunk is an immutable piece of file data. Its name selects one of a fixed number of *placement groups*,
 //! and a table in the replicated state lists the nodes of each group, its *replicas*. `reconcile.rs` asks for
-//! the [`changes`] of that table, and commits them. The nodes then copy the chunks.
+//! the [`changes`] of that table, and commits them. The nodes then copy the chunks. A plan itself deletes
+//! nothing, even if it replaces all nodes of a group: a former replica keeps its copy until all new ones have
+//! confirmed theirs.
 //!
 //! Each node should hold a *share* of the groups that matches the size of its device, so that all devices
 //! fill up at about the same time. But each change moves data. So the plan begins with the present table, and
@@ -15,7 +17,8 @@
 //! 4. A new chunk travels along its group's nodes as a chain. In the groups that change anyway, the plan
 //!    spreads the first position of the chains evenly.
 //!
-//! No group has a node twice. With the same nodes and sizes, a second run changes nothing.
+//! No group has a node twice. With the same nodes and sizes, a second run changes nothing. The parameters
+//! `replicas`, `wanted` and `copies` are all numbers of nodes in a group.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -136,7 +139,7 @@ impl PlacementPlan {
     fn fill(&mut self, group: usize, wanted: usize) {
         while self.groups[group].len() > wanted {
             let nodes = &self.groups[group];
-            // Of equal nodes, the last one is removed. So the first one of the chain stays.
+            // Of nodes with equal excess, the last one of the chain is removed.
             let heaviest = (0..nodes.len()).max_by_key(|at| (self.excess(nodes[*at]), *at));
             let gone = self.groups[group].remove(heaviest.unwrap_or(0));
             self.add(gone, -1);
@@ -146,8 +149,8 @@ impl PlacementPlan {
             let nodes = &self.groups[group];
             let outside = self.excess.iter().enumerate();
             let outside = outside.filter(|(_, (node, _))| !nodes.contains(node));
-            // Of equal nodes, each group prefers another one, so that the same nodes do not always end up
-            // together.
+            // Ties between nodes with equal excess are broken in an order that rotates with the number of the
+            // group, so that the same nodes do not always end up together.
             let turn = |position: usize| {
                 (position + self.excess.len() - group % self.excess.len()) % self.excess.len()
             };
@@ -159,8 +162,8 @@ impl PlacementPlan {
         }
     }
 
-    /// Moves single replicas until no move brings two nodes nearer to their shares. This ends, because each
-    /// move lowers the sum of the squares of all excesses.
+    /// Moves single replicas until no move gains more than [`GAIN_MIN`]. This ends, because each move lowers
+    /// the sum of the squares of all excesses.
     fn balance(&mut self) {
         while let Some((group, at, to)) = self.best_move() {
             let from = std::mem::replace(&mut self.groups[group][at], to);
@@ -170,6 +173,7 @@ impl PlacementPlan {
     }
 
     /// Returns the move that helps most: the group, the position in it, and the node that gets the replica.
+    /// Of nodes with equal excess, the first one of the chain gives up its replica.
     fn best_move(&self) -> Option<(usize, usize, NodeId)> {
         let mut best = None;
         let mut gain = GAIN_MIN;
@@ -221,8 +225,8 @@ fn shares(
 }
 
 /// Returns the nodes with a known device size, weighted by that size, the smallest first. Sizes that differ
-/// by less than a tenth count as equal: two cards of the same type rarely have exactly the same size, and no
-/// chunk should move because of that.
+/// by less than a tenth count as equal: two SD cards of the same type rarely have exactly the same size, and
+/// no chunk should move because of that.
 fn weights(candidates: &[StorageNode]) -> Vec<(NodeId, u64)> {
     let known = candidates
         .iter()
@@ -259,12 +263,13 @@ fn split(total: i64, weights: &[(NodeId, u64)], max: i64) -> BTreeMap<NodeId, i6
     shares
 }
 
+/// Converts a number to the signed type of shares.
 fn count(n: usize) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }
 
 /// Rotates the nodes of each group that differs from `table`, so that all nodes are first in about as many
-/// chains. The other groups stay as they are, and only count.
+/// chains. The unchanged groups are not rotated, but their first nodes count in that balance.
 fn balance_heads(plan: &mut [Vec<NodeId>], table: &[Vec<NodeId>], candidates: &[StorageNode]) {
     let mut heads: BTreeMap<NodeId, usize> = candidates.iter().map(|candidate| (candidate.node, 0)).collect();
     let unchanged = |group: usize, nodes: &Vec<NodeId>| table[group] == *nodes;

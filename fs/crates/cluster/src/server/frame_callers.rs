@@ -1,5 +1,5 @@
-//! Serves the connections with [`frames`]: messages with only a length before them, which cost less than
-//! gRPC.
+//! The server side of the connections on which other nodes, the *callers*, send [`frames`]. Those are
+//! messages with only a length before them, which cost less than gRPC.
 //!
 //! A connection carries either the leader's append requests, which go to [`RaftService`], or a follower's
 //! proposals (changes that it asks the leader to commit), which go to [`MetaService`]. `accept.rs` has done
@@ -8,8 +8,9 @@
 //! - Answers have the order of the requests, because frames have no ids. Proposals are handled one at a time,
 //!   and append requests overlap.
 //! - No gRPC interceptor protects these connections, so this module refuses removed nodes itself: at the
-//!   start of each connection, and again for each proposal. Append requests are not checked again: Raft
-//!   refuses those of an outdated leader by their term.
+//!   start of each connection, and again for each proposal. Append requests are not checked again. Only a
+//!   leader sends them, and once the remaining nodes have elected another one, Raft refuses them by their
+//!   lower term.
 
 use std::sync::Arc;
 
@@ -44,10 +45,12 @@ impl FrameServer {
     /// Serves each connection from `callers`. Dropping this future closes all connections.
     pub(super) async fn run(self, mut callers: mpsc::Receiver<(FrameProtocol, MemberConnection)>) {
         let mut tasks = JoinSet::new();
+        // The limits in total and for each address. One address may use all slots.
         let mut running = ConnectionSlots::new(CONNECTIONS_MAX, CONNECTIONS_MAX);
         while let Some((protocol, connection)) = callers.recv().await {
             // Forget the tasks that have ended.
             while tasks.try_join_next().is_some() {}
+            // `get_ref` returns the TCP socket and the TLS session.
             let Ok(caller) = connection.get_ref().0.peer_addr() else {
                 continue;
             };

@@ -1,5 +1,7 @@
 //! Checks the invariants of [`Pending`], which has a node's uncommitted changes: a queue of them, the written
-//! bytes of each dirty file, and an overlay that shows their effect to reads.
+//! bytes of each dirty file, and an overlay that shows their effect to reads. Each change and each entry of
+//! the queue gets the next *number*. `Pending::number` is the newest one, and `Pending::committed` the one up
+//! to which the queue is committed.
 //!
 //! `Pending` updates its counters and totals step by step. These checks compute them again from the queue and
 //! the files, so that a mistake shows at the change that makes it. They are too slow for a daemon, and run
@@ -32,7 +34,8 @@ impl Invariants for Pending {
         self.check_overlay()
     }
 
-    /// The size of the structure, from which the caller derives how often it can afford a check.
+    /// The size of the structure, from which the caller derives how often it can afford a check. It has
+    /// nothing to do with the parts of a file's bytes below.
     fn parts(&self) -> usize {
         self.queue.len() + self.dirty.values().map(|file| file.ranges()).sum::<usize>()
     }
@@ -78,6 +81,7 @@ impl Pending {
     /// tree that a quota limits.
     fn check_totals(&self) -> Result<(), BrokenInvariant> {
         let mut projects = BTreeMap::<ProjectId, PendingUsage>::new();
+        // The written bytes of the dirty files, and their memory.
         let mut sizes = Sizes::default();
         for file in self.dirty.values() {
             sizes = sizes.plus(file.sizes());
@@ -88,6 +92,8 @@ impl Pending {
         }
         require(self.sizes == sizes, TOTALS, (self.sizes, sizes))?;
 
+        // The bytes of the names and values in all queued changes (0 skips none). A change's `effect` is its
+        // project, and the most that it adds to that project's usage.
         let mut value_bytes = 0;
         for change in self.changes(0) {
             value_bytes += batch::value_bytes_of(&change.item.op);
@@ -109,8 +115,8 @@ impl Pending {
         require(counted.eq(&projects), TOTALS, (&self.projects, &projects))
     }
 
-    /// The overlay must neither drop a row too early, nor keep a committed change. A file's *record* is the
-    /// row of its inode.
+    /// The overlay must have the *record* of each dirty file, which is the row of its inode, and must keep no
+    /// committed change.
     fn check_overlay(&self) -> Result<(), BrokenInvariant> {
         // Without the record, the file would show its committed size beside its new bytes.
         let unshown = self.dirty.keys().find(|ino| !self.overlay.has_record(**ino));

@@ -1,4 +1,13 @@
-//! Fuzzes the decoders of packs. The checksums are made right, so that the decoders read the fields behind them.
+//! Fuzzes the decoders of *packs*, the files that hold many chunks.
+//!
+//! Each chunk in a pack is a *record*: a header block and a body. A compressed body consists of *frames*,
+//! which are compressed one by one. A *void* is a header that covers a torn record. The pack's *directory*
+//! lists its records.
+//!
+//! The fuzzer mutates the samples, and passes each result to a closure, which returns whether the decoder has
+//! accepted it. A test fails if a decoder panics, overflows the stack, or allocates far too much. Each
+//! closure computes the checksums anew. Otherwise nearly every input would fail there, and never reach the
+//! checks of the fields.
 
 use raftstore::compression::Encoder;
 use rand::rngs::StdRng;
@@ -7,6 +16,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::super::frames::compress;
 use super::*;
 
+/// The position of all sample records. A header is valid only at the position that it names.
 const AT: RecordPosition = RecordPosition {
     identity: StoreIdentity([7; 16]),
     pack: 3,
@@ -26,7 +36,8 @@ fn compressed_sample() -> (Vec<u8>, Vec<u8>) {
     (encode_chunk_header(&AT, ID, &body, Some(&frames), 0), body)
 }
 
-/// The input has the fields of the header, the lengths of three frames, and the body.
+/// The input begins with 22 bytes of the header: its bytes 40..56, with the lengths, the kind and the codec,
+/// and the 6 bytes with the lengths of three frames. The body follows.
 #[test]
 fn frames() {
     let (header, body) = compressed_sample();
@@ -41,6 +52,7 @@ fn frames() {
         let crc = record_crc(&block);
         put_u32(&mut block, RECORD_CRC_AT, crc);
         decode_chunk_header(&block, &AT).is_some_and(|header| {
+            // Whatever sizes an accepted header has, one block of data must not count as more than one.
             assert!(header.size().blocks_of_part(1) <= 1);
             header.frames.is_some_and(|frames| {
                 let numbers = FrameTable::numbers_of(&(0..frames.len));
@@ -64,6 +76,7 @@ fn headers() {
     bramble_fuzz::run("headers of packs", &samples, &|bytes| {
         let mut block = [bytes, &[0; BLOCK_BYTES]].concat();
         let block = &mut block[..BLOCK_BYTES];
+        // Both kinds of header have their checksum at the same offset, so this spoils no field of a record.
         put_u32(block, PACK_CRC_AT, crc32fast::hash(&block[..PACK_CRC_AT]));
         let is_pack = decode_pack_header(block) != PackHeader::Damaged;
         put_u32(block, RECORD_CRC_AT, record_crc(block));
@@ -76,6 +89,8 @@ fn headers() {
 
 #[test]
 fn directories() {
+    // An entry has the chunk's id, then its block (1, in two bytes), its saved blocks (2) and its uneven
+    // blocks (1), and then its length (64 KiB).
     let entry = [&[1; 16][..], &[1, 0, 2, 1], &[0, 0, 1, 0]].concat();
     bramble_fuzz::run("directories of packs", &[entry.repeat(3)], &|body| {
         let header = decode_directory_header(&directory_header(body), &AT);
