@@ -579,7 +579,7 @@ impl WriteBehindShared {
         let files = match what {
             SyncWhat::Everything => Files::All,
             SyncWhat::Inode(ino) => {
-                let files = {
+                let needs_flush = {
                     let mut state = self.state();
                     state.leases.note_synced(ino);
                     // Each fsync commits the queue. So while an application syncs written bytes, no batch
@@ -587,12 +587,17 @@ impl WriteBehindShared {
                     if state.pending.sizes_of(ino).written_bytes > 0 {
                         state.pause_bulk(self.now());
                     }
-                    state.pending.needs_flush(ino).then(|| state.files_for_sync(ino))
+
+                    let needs_flush = state.pending.needs_flush(ino);
+                    if needs_flush {
+                        state.note_waiting_sync();
+                    }
+                    needs_flush
                 };
-                let Some(files) = files else {
+                if !needs_flush {
                     return self.inner.sync(what).await;
-                };
-                files
+                }
+                Files::These([ino].into())
             }
         };
 

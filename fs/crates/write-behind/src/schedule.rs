@@ -164,6 +164,14 @@ impl WriteBehindState {
         }
         self.add_due(&mut selection, &small, flush_bytes);
 
+        // A batch that carries only the files of fsyncs can serve the next calls of a series, too.
+        if !selection.small.is_empty() && selection.small.is_subset(&selection.synced) {
+            for ino in self.files_of_series(&selection.small, flush_bytes) {
+                selection.small.insert(ino);
+                selection.synced.insert(ino);
+            }
+        }
+
         // The small open files join the batch, unless it has nothing but locks and the files of fsyncs. Only
         // an fsync may take its files ahead of the others. So a database alone never carries the bytes of
         // other applications.
@@ -232,20 +240,27 @@ impl WriteBehindState {
     /// less: they are cheap in the log, while a chunk's header and its sync would cost as much as ever.
     fn inline_cost_bytes(&self, files: impl Iterator<Item = (Ino, usize)> + Clone) -> usize {
         let bytes: usize = files.clone().map(|(_, bytes)| bytes).sum();
-        let limit_bytes = self.options.inline_bytes_max;
-        let decoded_bytes_max = *INLINE_BYTES.end();
         // Compression decides nothing if the bytes fit anyway, or if they are too many for any log entry.
-        if !(limit_bytes + 1..=decoded_bytes_max).contains(&bytes) {
+        if !(self.options.inline_bytes_max + 1..=*INLINE_BYTES.end()).contains(&bytes) {
             return bytes;
         }
 
-        let shrinking_bytes: usize = files.map(|(ino, _)| self.pending.shrinking_bytes_of(ino)).sum();
+        let shrinking_bytes = files.map(|(ino, _)| self.pending.shrinking_bytes_of(ino)).sum();
+        self.compressed_cost_bytes(bytes, shrinking_bytes)
+    }
+
+    /// What `bytes` count against `inline_bytes_max` if `shrinking_bytes` of them compress.
+    pub(super) fn compressed_cost_bytes(&self, bytes: usize, shrinking_bytes: usize) -> usize {
         // Bytes that compress count with a quarter of their size, which is what `weighted` returns at least.
         let StoredSize(shrunk_bytes) = StoredSize(0).weighted(DecodedSize(shrinking_bytes as u64));
         let stored_bytes = shrunk_bytes as usize + (bytes - shrinking_bytes);
-        // The network carries the bytes uncompressed. This floor keeps all flushes of a batch together below
-        // `decoded_bytes_max`, however well they compress.
-        stored_bytes.max(limit_bytes * bytes / decoded_bytes_max)
+        stored_bytes.max(self.inline_cost_min_bytes(bytes))
+    }
+
+    /// The least that `bytes` count, however well they compress. The network carries them uncompressed, so
+    /// all files of a batch together must stay within the largest value of `inline_bytes_max`.
+    pub(super) fn inline_cost_min_bytes(&self, bytes: usize) -> usize {
+        self.options.inline_bytes_max * bytes / *INLINE_BYTES.end()
     }
 
     /// Adds the files that are due although nobody waits for them. The `small` ones travel with the next

@@ -5,6 +5,9 @@
 //! call on, the commit also takes other files with uncommitted bytes that applications have synced before.
 //! Their own fsyncs then find nothing to commit.
 //!
+//! The call still waits only for its own file. The others join its log entry if they fit, and never go to a
+//! chunk for its sake, because a chunk can wait many seconds for a silent or full node.
+//!
 //! Committing bytes early is always correct, but can wear the devices: their application might have
 //! overwritten them before its next fsync. So the rule is narrow. The writer of a log never makes a series,
 //! because it writes before each call. And an fsync that arrives while another call waits for a commit (a
@@ -34,28 +37,37 @@ impl SyncSeries {
 }
 
 impl WriteBehindState {
-    /// Notes an fsync that needs a commit. Returns the files whose bytes that commit takes.
-    pub(super) fn files_for_sync(&mut self, ino: Ino) -> Files {
-        let mut files = BTreeSet::from([ino]);
+    /// Notes an fsync that needs a commit.
+    pub(super) fn note_waiting_sync(&mut self) {
         if self.flush_requests.iter().next().is_some() {
             self.sync_series.end();
-            return Files::These(files);
+        } else {
+            self.sync_series.calls = self.sync_series.calls.saturating_add(1);
         }
+    }
 
-        self.sync_series.calls = self.sync_series.calls.saturating_add(1);
+    /// The files that a series adds to a batch, which already carries `batch_bytes` of the files `taken`.
+    pub(super) fn files_of_series(&self, taken: &BTreeSet<Ino>, batch_bytes: usize) -> Vec<Ino> {
         if self.sync_series.calls < SERIES_CALLS_MIN {
-            return Files::These(files);
+            return Vec::new();
         }
 
-        // The caller waits for these other files, too. So they are limited to one batch of the usual size.
-        let mut budget_bytes = self.options.background_bytes;
+        let mut free_bytes = self.options.inline_bytes_max.saturating_sub(batch_bytes);
+        let mut files = Vec::new();
         let (dirty_files, _) = self.pending.files_to_flush(&Files::All, u64::MAX);
-        for (other, bytes) in dirty_files {
-            if bytes <= budget_bytes && self.leases.is_synced(other) {
-                budget_bytes -= bytes;
-                files.insert(other);
+        for (ino, bytes) in dirty_files {
+            let is_candidate = self.leases.is_synced(ino) && !taken.contains(&ino);
+            // The estimate of the compression reads the bytes, so first skip what cannot fit anyway.
+            if !is_candidate || self.inline_cost_min_bytes(bytes) > free_bytes {
+                continue;
+            }
+
+            let cost_bytes = self.compressed_cost_bytes(bytes, self.pending.shrinking_bytes_of(ino));
+            if cost_bytes <= free_bytes {
+                free_bytes -= cost_bytes;
+                files.push(ino);
             }
         }
-        Files::These(files)
+        files
     }
 }

@@ -101,6 +101,44 @@ async fn the_third_sync_of_a_series_takes_the_other_synced_files() {
     assert_eq!(sync(&[4]).await, [8, 8, 8, 8, 8, 8, 8, 0]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_series_of_syncs_takes_only_what_fits_into_the_log_and_waits_for_no_chunk() {
+    const INLINE_BYTES: usize = 100_000;
+    const PAGE: &[u8] = b"new page";
+    // Each written range counts 128 bytes more than its length.
+    const FITTING_BYTES: usize = INLINE_BYTES - PAGE.len() - 2 * 128;
+    for (bytes, committed_bytes) in [(FITTING_BYTES, FITTING_BYTES), (FITTING_BYTES + 1, 3)] {
+        let cluster = cluster();
+        let leader = LocalLeader::new(cluster.store());
+        let options = WriteBehindOptions {
+            age_max: Duration::MAX,
+            inline_bytes_max: INLINE_BYTES,
+            ..WriteBehindOptions::default()
+        };
+        let (_, vfs) = leased_node(&cluster, &leader, PosixLimits::for_write_behind(), options);
+        let mut tables = Vec::new();
+        for number in 0..4 {
+            let (table, _) = opened(&vfs, &number.to_string()).await;
+            write(&vfs, table, 0, b"old").await;
+            vfs.sync(table, None).await.unwrap();
+            tables.push(table);
+        }
+
+        cluster.set_chunks_flow(false);
+        let mut random = vec![0; bytes];
+        StdRng::seed_from_u64(1).fill_bytes(&mut random);
+        write(&vfs, tables[0], 0, &random).await;
+        for table in &tables[1..] {
+            write(&vfs, *table, 0, PAGE).await;
+        }
+        for table in &tables[1..] {
+            let synced = tokio::time::timeout(PATIENCE, vfs.sync(*table, None)).await;
+            synced.expect("no call waits for a chunk").unwrap();
+        }
+        assert_eq!(committed(&cluster, tables[0]).0, committed_bytes as u64);
+    }
+}
+
 /// One log entry replaces a limited number of extents. A repeat of the entry pays again for each piece that is done, so it must have
 /// enough left to come further.
 #[test]
