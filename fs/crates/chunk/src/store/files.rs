@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use raftstore::disk::{Disk, DiskFile, Open, Space};
@@ -30,6 +31,8 @@ pub(super) struct PackFiles {
     dir: PathBuf,
     /// The open packs with their numbers, least recently used first.
     open: Mutex<VecDeque<(u32, Arc<dyn DiskFile>)>>,
+    /// How many packs were removed. It changes only under the lock of `open`.
+    removals: AtomicU64,
 }
 
 impl PackFiles {
@@ -38,6 +41,7 @@ impl PackFiles {
             disk,
             dir,
             open: Mutex::new(VecDeque::new()),
+            removals: AtomicU64::new(0),
         }
     }
 
@@ -51,8 +55,9 @@ impl PackFiles {
             return Ok(file);
         }
 
+        let removals_before = self.removals.load(Ordering::Acquire);
         let file = self.disk.open(&self.path(pack), Open::Existing)?;
-        self.remember(pack, Arc::clone(&file));
+        self.remember(pack, Arc::clone(&file), removals_before);
         Ok(file)
     }
 
@@ -67,9 +72,10 @@ impl PackFiles {
 
     /// Creates a pack, and makes its name durable.
     pub(super) fn create(&self, pack: u32) -> io::Result<Arc<dyn DiskFile>> {
+        let removals_before = self.removals.load(Ordering::Acquire);
         let file = self.disk.open(&self.path(pack), Open::New)?;
         self.disk.sync_dir(&self.dir)?;
-        self.remember(pack, Arc::clone(&file));
+        self.remember(pack, Arc::clone(&file), removals_before);
         Ok(file)
     }
 
@@ -77,8 +83,18 @@ impl PackFiles {
     /// brings the pack back, each of its chunks has a newer record, which wins, or was no longer needed here,
     /// and is dropped again.
     pub(super) fn remove(&self, pack: u32) -> io::Result<()> {
-        self.open.lock().retain(|(number, _)| *number != pack);
-        self.disk.remove(&self.path(pack))
+        // The name goes first, so that nobody can open the pack after it has left the cache.
+        let removed = self.disk.remove(&self.path(pack));
+
+        let mut open = self.open.lock();
+        self.removals.fetch_add(1, Ordering::Release);
+        let position = open.iter().position(|(number, _)| *number == pack);
+        let cached = position.and_then(|position| open.remove(position));
+
+        // The last close frees the file's blocks, which can wait for the device.
+        drop(open);
+        drop(cached);
+        removed
     }
 
     /// Renames a pack without a readable chunk, so that an administrator can examine it. Recovery calls this.
@@ -139,9 +155,14 @@ impl PackFiles {
     }
 
     /// Adds an open pack to the cache, unless another thread has done so meanwhile. Evicts the least recently
-    /// used one.
-    fn remember(&self, pack: u32, file: Arc<dyn DiskFile>) {
+    /// used one. `removals_before` is the count of removals from before the open.
+    fn remember(&self, pack: u32, file: Arc<dyn DiskFile>, removals_before: u64) {
         let mut open = self.open.lock();
+        // This very pack may have been removed, and a cached handle would keep its space in use.
+        if self.removals.load(Ordering::Acquire) != removals_before {
+            return;
+        }
+
         if open.iter().all(|(number, _)| *number != pack) {
             open.push_back((pack, file));
         }

@@ -6,6 +6,7 @@ mod crash;
 mod damage;
 mod expiring;
 mod limits;
+mod pack_files;
 mod sharing;
 
 use std::path::PathBuf;
