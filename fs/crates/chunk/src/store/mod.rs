@@ -157,8 +157,10 @@ struct StoreInner {
     poison: watch::Sender<Option<String>>,
     written_bytes: AtomicU64,
     bad_blocks: AtomicU64,
-    /// Damage was found since the last attempt to save the list of damaged chunks.
+    /// Damage was found since the list of damaged chunks was last saved.
     damage_changed: AtomicBool,
+    /// The last attempt to save that list has failed.
+    damage_save_failed: AtomicBool,
     /// Other processes use the device.
     has_neighbours: AtomicBool,
     /// See [`ChunkStore::start_compression`].
@@ -265,6 +267,7 @@ impl ChunkStore {
             written_bytes: AtomicU64::new(0),
             bad_blocks: AtomicU64::new(recovered.bad_blocks),
             damage_changed: AtomicBool::new(recovered.bad_blocks > 0),
+            damage_save_failed: AtomicBool::new(false),
             has_neighbours: AtomicBool::new(false),
             compresses: AtomicBool::new(false),
             sync_priority: Mutex::default(),
@@ -451,13 +454,24 @@ impl ChunkStore {
         damaged.into_iter().map(|(id, _)| id).take(chunks_max).collect()
     }
 
-    /// Saves the list of damaged copies if new damage was found since the last call, so that a restart does
+    /// Saves the list of damaged copies if new damage was found since the last save, so that a restart does
     /// not forget them. Blocks. A repaired chunk has another record, so its entry in the list has no effect
     /// any more.
     pub fn save_damage(&self) {
-        if self.shared.damage_changed.swap(false, Ordering::Relaxed) {
-            let damaged = self.shared.index().damaged();
-            if let Err(error) = damage_list::save(&self.shared.files, &damaged) {
+        if !self.shared.damage_changed.swap(false, Ordering::Relaxed) {
+            return;
+        }
+
+        let damaged = self.shared.index().damaged();
+        let saved = damage_list::save(&self.shared.files, &damaged);
+        let failed_before = self
+            .shared
+            .damage_save_failed
+            .swap(saved.is_err(), Ordering::Relaxed);
+        if let Err(error) = saved {
+            self.shared.damage_changed.store(true, Ordering::Relaxed);
+            // On a full device, each call fails. That must not fill the log.
+            if !failed_before {
                 tracing::warn!(%error, "cannot save the list of damaged chunks");
             }
         }

@@ -252,3 +252,25 @@ async fn a_pack_that_cannot_be_written_any_more_is_read_and_followed_by_another(
         store.put(id(100 + start), body(100, 7000)).await.expect("put");
     }
 }
+
+#[tokio::test]
+async fn a_failed_save_of_known_damage_is_repeated() {
+    let (disk, _) = filled().await;
+    let content = body(6, 50_000);
+    let found = packs(&disk).into_iter().find_map(|path| {
+        let bytes = disk.contents(&path).expect("contents");
+        let at = bytes.windows(64).position(|window| window == &content[..64])?;
+        Some((path, at as u64))
+    });
+    let (path, at) = found.expect("on the device");
+    disk.flip_bits(&path, at, 4).expect("flip");
+    let store = open(&disk).expect("open");
+    assert_eq!(store.read(id(6), 0, 0), Err(ReadError::Bad(id(6))));
+
+    disk.set_capacity_bytes(0);
+    store.save_damage();
+    disk.set_capacity_bytes(1 << 30);
+    store.save_damage();
+
+    assert_eq!(open(&disk.fork()).expect("reopen").damaged(9), [id(6)]);
+}
