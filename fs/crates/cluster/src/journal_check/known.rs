@@ -99,6 +99,8 @@ struct JournalStates {
     /// Only in memory. It shows a store that runs at two addresses.
     last_reports: BTreeMap<NodeId, LastReport>,
     saved_at: Moment,
+    /// The last save has failed, so the file lacks a part of `known`.
+    save_failed: bool,
 }
 
 /// What this node knows about the journals of the other nodes.
@@ -137,7 +139,7 @@ impl KnownJournals {
     }
 
     /// Compares a report of `node` with its known journal. If that node runs and is current, remembers the
-    /// report. A new start is saved before this returns, but a failure to save it is only logged.
+    /// report. A new start is saved before this returns, or, if that fails, with the next report.
     ///
     /// `acknowledged` is set only if this node leads, and `node` has acknowledged entries to it.
     pub async fn compare(
@@ -172,11 +174,18 @@ impl KnownJournals {
     }
 
     /// Saves the known journals. The lock is held meanwhile, so a hanging device blocks only one thread.
-    async fn save(&self, state: OwnedMutexGuard<JournalStates>) {
+    async fn save(&self, mut state: OwnedMutexGuard<JournalStates>) {
         let layout = self.layout.clone();
-        let saved =
-            tokio::task::spawn_blocking(move || save_json(&layout, &layout.known_journals(), &state.known));
-        if let Ok(Err(error)) = saved.await {
+        let saving = tokio::task::spawn_blocking(move || {
+            let saved = save_json(&layout, &layout.known_journals(), &state.known);
+            let failed_before = std::mem::replace(&mut state.save_failed, saved.is_err());
+            (saved, failed_before)
+        });
+
+        // On a full device, the save fails at each report. That must not fill the log.
+        if let Ok((Err(error), failed_before)) = saving.await
+            && !failed_before
+        {
             tracing::warn!(%error, "cannot save what this node knows about other nodes' journals");
         }
     }
@@ -193,7 +202,7 @@ impl JournalStates {
         let grown = old.is_none_or(|known| known.frames < report.frames);
         let is_new = old.is_none();
         if !grown {
-            return false;
+            return self.save_failed;
         }
 
         let frames = report.frames;
@@ -204,7 +213,7 @@ impl JournalStates {
             }
         }
 
-        let save = is_new || now.since(self.saved_at) >= SAVE_INTERVAL;
+        let save = is_new || self.save_failed || now.since(self.saved_at) >= SAVE_INTERVAL;
         if save {
             self.saved_at = now;
         }
@@ -295,7 +304,10 @@ impl From<CompareJournalResponse> for Verdict {
 
 #[cfg(test)]
 mod tests {
-    use raftstore::testing::at_s;
+    use std::path::Path;
+
+    use raftstore::disk::{Disk, SimDisk};
+    use raftstore::testing::{ManualClock, at_s};
 
     use super::*;
 
@@ -377,6 +389,24 @@ mod tests {
             state.note(node, &report(1, 1, 1, true), at_s(2002));
         }
         assert_eq!(state.known.len(), NODES_MAX);
+    }
+
+    #[tokio::test]
+    async fn a_failed_save_is_repeated_with_the_next_report() {
+        let disk = SimDisk::new();
+        disk.create_dir_all(Path::new("/store")).unwrap();
+        let layout = Layout::new(Arc::new(disk.clone()), Path::new("/store"));
+        let journals = KnownJournals::load(&layout, ManualClock::at(0));
+
+        disk.fail_write_at(1);
+        for _ in 0..2 {
+            let verdict = journals.compare(1, &report(2, 7, 10, true), None).await;
+            assert_eq!(verdict, Verdict::Current);
+        }
+
+        let restarted = KnownJournals::load(&layout, ManualClock::at(0));
+        let verdict = restarted.compare(1, &report(1, 5, 5, false), None).await;
+        assert!(matches!(verdict, Verdict::Older(_)), "{verdict:?}");
     }
 
     #[test]
