@@ -198,8 +198,8 @@ impl ClusterService {
     }
 }
 
-/// A joining node as part of a plan. In a request, a `free_bytes` of 0 means that the space is unknown. So a
-/// device without any space passes as unknown, too.
+/// A joining node as part of a plan. In a request, a `free_bytes` of 0 means that the space is unknown. A
+/// device without any space reports 1.
 fn newcomer(name: &str, keeps_data: bool, free_bytes: u64) -> PlannedNode {
     PlannedNode {
         name: name.to_owned(),
