@@ -22,7 +22,7 @@ pub enum FsError {
     Deadlock,
     /// ENOLCK: this node's lock table is full, or the journals, which hold the Raft log, are too full for an
     /// exclusive lock.
-    #[error("this node has too many lock owners")]
+    #[error("this node has too many lock owners, or the journals are too full for an exclusive lock")]
     NoLocks,
     /// EIO: the node has lost its session, and with it its leases and locks. So other nodes may have changed
     /// the same files since the call began.
