@@ -13,9 +13,9 @@
 //! 3. Only while nothing is appended, it creates segments up to `segments_min`, so that a later burst finds
 //!    them, or deletes free ones down to `segments_max`.
 //!
-//! On a full device, it reports that through `Core::space` and tries again each second. It retires a file
-//! with a bad sector and takes another one. Any other error, or too many bad files in a row, *poisons* the
-//! journal, which then refuses all changes.
+//! On a full device, it tries again each second. If a spare segment is missing, it reports that through
+//! `Core::space`. It retires a file with a bad sector and takes another one. Any other error, or too many bad
+//! files in a row, *poisons* the journal, which then refuses all changes.
 
 use std::cell::Cell;
 use std::io;
@@ -228,7 +228,15 @@ fn create_ahead(shared: &SharedJournal) -> io::Result<Option<Arc<Segment>>> {
     let seen = Cell::new(core.next_ticket);
     drop(core);
 
-    let segment = create(shared, slot, generation, &|| let_appends_pass(shared, &seen))?;
-    shared.lock().free.push_back(segment);
+    match create(shared, slot, generation, &|| let_appends_pass(shared, &seen)) {
+        Ok(segment) => shared.lock().free.push_back(segment),
+        // No append waits for this segment. And only the next spare one would end a report of a full device,
+        // which an idle journal never needs.
+        Err(error) if is_full(&error) => {
+            tracing::debug!(%error, "the device has no room for an extra journal segment");
+            retry_later(shared, shared.lock());
+        }
+        Err(error) => return Err(error),
+    }
     Ok(None)
 }

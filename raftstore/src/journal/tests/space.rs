@@ -273,3 +273,21 @@ fn segments_of_another_size_are_read_and_then_replaced() {
         files(&disk).iter().all(is_large)
     });
 }
+
+#[test]
+fn an_extra_segment_that_did_not_fit_leaves_no_report_of_a_full_device() {
+    let disk = SimDisk::new();
+    let ahead = JournalOptions {
+        segments_min: 3,
+        quiet: Duration::from_millis(1),
+        ..options()
+    };
+    // Beside the two needed segments, more than an eighth is free, but less than a segment.
+    disk.set_capacity_bytes(160 << 10);
+    let (journal, _) = try_open(&disk, ahead).unwrap();
+    eventually("a second attempt begins", || journal.shared.lock().next_slot > 3);
+
+    disk.set_capacity_bytes(1 << 30);
+    eventually("the segment is made", || journal.stats().free_segments == 2);
+    assert_eq!(journal.stats().space, SpaceCondition::Ok);
+}
