@@ -106,8 +106,7 @@ pub(super) fn run(shared: &SharedJournal) {
                 );
                 unwritable += 1;
 
-                // `SegmentFiles::create` retires a new file if it cannot fill it. If only the header of a new
-                // file has failed, that file stays unused until the next start.
+                // `create` has retired a new file already.
                 if let Some(Err(error)) = reused.map(|slot| shared.files.set_aside(slot)) {
                     return shared.poison(format!("{what}: {error}"));
                 }
@@ -203,7 +202,13 @@ fn reuse(shared: &SharedJournal, segment: &Segment, generation: u64) -> io::Resu
 fn create(shared: &SharedJournal, slot: u32, generation: u64, pause: &dyn Fn()) -> io::Result<Arc<Segment>> {
     let capacity_bytes = shared.options.segment_bytes;
     let file = shared.files.create(slot, capacity_bytes, pause)?;
-    shared.files.begin(file, slot, capacity_bytes, generation)
+
+    let begun = shared.files.begin(file, slot, capacity_bytes, generation);
+    // The next start would delete a file without a header, and another file could get its bad sector.
+    if begun.as_ref().is_err_and(is_unreadable) {
+        shared.files.set_aside(slot)?;
+    }
+    begun
 }
 
 /// The free space that extra segments may take: all but the share of the device that must stay free.

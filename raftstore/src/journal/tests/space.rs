@@ -1,9 +1,12 @@
 //! Segments are reused, and the journal survives a full device.
 
 use super::*;
+use std::io;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::journal::SpaceCondition;
+use crate::testing::{HookedDisk, SyncHook};
 
 fn files(disk: &SimDisk) -> Vec<String> {
     disk.list(Path::new(DIR)).unwrap()
@@ -290,4 +293,42 @@ fn an_extra_segment_that_did_not_fit_leaves_no_report_of_a_full_device() {
     disk.set_capacity_bytes(1 << 30);
     eventually("the segment is made", || journal.stats().free_segments == 2);
     assert_eq!(journal.stats().space, SpaceCondition::Ok);
+}
+
+/// Fails the write that follows the zeros of the third segment, which is that of its header.
+struct ThirdHeaderFails {
+    sim: SimDisk,
+    filled_segments: AtomicU32,
+}
+
+impl SyncHook for ThirdHeaderFails {
+    fn around(&self, bytes: u64, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        if bytes == options().segment_bytes && self.filled_segments.fetch_add(1, Ordering::Relaxed) == 2 {
+            self.sim.fail_write_at(1);
+        }
+        sync()
+    }
+}
+
+#[test]
+fn a_new_segment_whose_header_cannot_be_written_is_set_aside() {
+    let disk = SimDisk::new();
+    let hooked = HookedDisk {
+        sim: disk.clone(),
+        hook: Arc::new(ThirdHeaderFails {
+            sim: disk.clone(),
+            filled_segments: AtomicU32::new(0),
+        }),
+    };
+    let ahead = JournalOptions {
+        segments_min: 3,
+        quiet: Duration::from_millis(50),
+        ..options()
+    };
+
+    let (journal, _) = open_on(Arc::new(hooked), DIR, ahead).unwrap();
+    eventually("another one is made", || journal.stats().free_segments == 2);
+
+    let names = files(&disk);
+    assert!(names.contains(&"unreadable-00000002".into()), "{names:?}");
 }
