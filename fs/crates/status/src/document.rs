@@ -154,7 +154,7 @@ pub struct TargetStatus {
     pub error: Option<String>,
 }
 
-/// A finding has lasted long enough for an alert, or is over. `text` has no paths and no secrets.
+/// A finding has lasted long enough for an alert, or is over. It has no paths and no secrets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AlertEvent {
     /// Seconds since 1970, by the wall clock of the node that noticed it.

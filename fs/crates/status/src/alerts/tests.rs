@@ -599,3 +599,15 @@ async fn a_fence_sends_an_alert_and_leaves_the_status_alone() {
     let titles = lab.pass(3, &status).await;
     assert!(titles.starts_with("OVER: pi-2 has kept its mount"), "{titles}");
 }
+
+#[tokio::test]
+async fn a_message_has_no_path_in_its_advice() {
+    let mut lab = Lab::new().await;
+    let mut status = three();
+    report_of(&mut status, 1).covering_mount = Some("/secret".into());
+
+    lab.pass(30, &status).await;
+    let messages = format!("{:?}", lab.world.0.lock().received);
+    assert!(messages.contains("Another mount hides"), "{messages}");
+    assert!(!messages.contains("/secret"), "{messages}");
+}

@@ -249,6 +249,7 @@ impl AlertTracker {
                 _ => delay_s,
             };
 
+            let (advice, command) = finding.alert_advice();
             let is_urgent = finding.urgency == Urgency::Act
                 && timer.urgent_s >= extended_s(settings.urgent_delay_s(&rule));
             (is_urgent || timer.present_s >= extended_s(settings.delay_s(&rule))).then(|| AlertEvent {
@@ -257,8 +258,8 @@ impl AlertTracker {
                 subject: cause.1.clone(),
                 urgency: if is_urgent { Urgency::Act } else { Urgency::Look },
                 text: finding.public_text().to_owned(),
-                advice: finding.advice.clone(),
-                command: finding.command.clone(),
+                advice: advice.to_owned(),
+                command: command.to_owned(),
             })
         };
         self.findings.iter().filter_map(due).collect()

@@ -4,7 +4,7 @@
 //! methods. Beside the words, a finding has two kinds of hidden fields:
 //!
 //! - A *public text*, if the full text can contain paths, secrets or the names of applications. The page and
-//!   the alerts show that one.
+//!   the alerts show that one. An alert keeps the advice and the command, unless these have a path too.
 //! - A *fingerprint* and an *extent*, for acknowledgements (`acknowledgement.rs`). The fingerprint tells
 //!   apart problems of the same kind and subject. The extent is a number that grows when the problem gets
 //!   worse, such as the percentage of a device in use.
@@ -14,6 +14,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::FindingKind;
 use crate::document::Urgency;
+
+/// Stands in for an advice and a command that only root may see.
+const GENERAL_ADVICE: (&str, &str) = ("The command says more.", "bramble status");
 
 /// Several findings can have the same kind and subject.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -31,6 +34,8 @@ pub struct Finding {
     pub command: String,
     #[serde(skip)]
     public_text: Option<String>,
+    #[serde(skip)]
+    has_path_in_advice: bool,
     #[serde(skip)]
     pub(super) fingerprint: u32,
     #[serde(skip)]
@@ -51,6 +56,7 @@ impl Finding {
             advice: String::new(),
             command: "bramble status".into(),
             public_text: None,
+            has_path_in_advice: false,
             fingerprint: 0,
             extent: 0,
             extent_margin: 0,
@@ -117,6 +123,12 @@ impl Finding {
         self
     }
 
+    /// Keeps the advice and the command out of alerts, which leave the cluster.
+    pub(super) fn with_path_in_advice(mut self) -> Self {
+        self.has_path_in_advice = true;
+        self
+    }
+
     /// The subject for alerts and acknowledgements, on which all nodes must agree. Two nodes with different
     /// versions each name the other, so that finding has none.
     pub(crate) fn common_subject(&self) -> &str {
@@ -136,8 +148,18 @@ impl Finding {
     #[must_use]
     pub fn public_advice(&self) -> (&str, &str) {
         match self.public_text {
-            Some(_) => ("The command says more.", "bramble status"),
+            Some(_) => GENERAL_ADVICE,
             None => (&self.advice, &self.command),
+        }
+    }
+
+    /// The advice and the command for an alert. Its reader has no status at hand, so it gets all that has no
+    /// path.
+    pub(crate) fn alert_advice(&self) -> (&str, &str) {
+        if self.has_path_in_advice {
+            GENERAL_ADVICE
+        } else {
+            (&self.advice, &self.command)
         }
     }
 }

@@ -162,7 +162,7 @@ fn covered(node: &MemberStatus) -> Option<Finding> {
          fstab that mounts it"
     );
     let finding = Finding::new(FindingKind::NotMounted, name, &text).in_public(text);
-    Some(finding.urgent().advise(advice).run(command))
+    Some(finding.urgent().advise(advice).run(command).with_path_in_advice())
 }
 
 /// `location` stands in the text: the node's name again, or "this node".

@@ -263,6 +263,7 @@ fn outside(
              {volume}\" in the stack file. A mount that the service only reads needs \"read_only: true\". {otherwise}"
         ))
         .run(command)
+        .with_path_in_advice()
 }
 
 /// A service that can move uses a named volume that lies in Docker's own directory on a machine.
@@ -300,6 +301,7 @@ fn not_shared(files: &LocalFiles<'_>) -> Option<Finding> {
                 "Run `{command}` on {name}. When it asks, run `docker service scale{stopped}` on a manager. Then give the volume \
                  \"driver: bramble\" and \"name: {volume}-shared\" in its stack file, and deploy that again"
             ))
-            .run(command),
+            .run(command)
+            .with_path_in_advice(),
     )
 }

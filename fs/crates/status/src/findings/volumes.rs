@@ -163,7 +163,7 @@ fn lost_history(losses: &[&SnapshotLoss]) -> Option<Finding> {
         ))
         .run("bramble df");
     Some(if largest.directory.is_some() {
-        finding.in_public(public_text)
+        finding.in_public(public_text).with_path_in_advice()
     } else {
         finding
     })
