@@ -90,8 +90,14 @@ impl ContainerWatch {
         self.compared
             .retain(|id| containers.iter().any(|container| container.id == *id));
         for container in containers {
-            if self.compared.insert(container.id.clone()) {
-                self.compare_limits(&container).await?;
+            if self.compared.contains(&container.id) {
+                continue;
+            }
+
+            // The next round repeats a failed comparison. It must not keep the other containers from theirs.
+            match self.compare_limits(&container).await {
+                Ok(()) => _ = self.compared.insert(container.id),
+                Err(error) => tracing::debug!(%error, "cannot compare the options of a container"),
             }
         }
         Ok(())
@@ -160,6 +166,8 @@ impl ContainerWatch {
                 // The author of the stack file relies on this option, and it cannot cost data.
                 match self.volumes.set_exclusive(&name, true).await {
                     Ok(_) => tracing::info!(volume = name, "made a volume exclusive, as its container asks"),
+                    // This is no refusal, and can pass, as when the quorum returns.
+                    Err(error @ VolumesError::Filesystem(_)) => return Err(error.into()),
                     Err(error) => {
                         tracing::warn!(container = container.name(), %error, "a container asks for exclusive=true")
                     }
