@@ -164,9 +164,18 @@ impl ApplicationRescue {
         let has_systemd_answered = services.is_some();
         let mut observed = services.unwrap_or_default();
         let mut still_alone = LeftAlone::new();
+        let mut is_docker_silent = false;
         for runtime in self.running_runtimes() {
-            self.observe_containers(runtime, &record, (left_alone, &mut still_alone), &mut observed)
+            // Podman's silence costs nothing, because its containers never have evidence.
+            let is_docker = self
+                .settings
+                .docker
+                .as_ref()
+                .is_some_and(|docker| docker.path() == runtime.path());
+            let answer = self
+                .observe_containers(runtime, &record, (left_alone, &mut still_alone), &mut observed)
                 .await;
+            is_docker_silent |= is_docker && answer.is_none();
         }
         *left_alone = still_alone;
 
@@ -174,7 +183,11 @@ impl ApplicationRescue {
         self.change_record(|now| {
             // Forget a casualty that its supervisor no longer lists, unless the daemon has ended it.
             now.casualties.retain(|name, casualty| {
-                casualty.was_ended || !has_systemd_answered || observed.contains_key(name)
+                let is_unknown = match casualty.application {
+                    Supervised::Container(_) => is_docker_silent,
+                    Supervised::Service(_) => !has_systemd_answered,
+                };
+                casualty.was_ended || is_unknown || observed.contains_key(name)
             });
 
             let mut running = BTreeSet::new();
@@ -216,7 +229,8 @@ impl ApplicationRescue {
                 .cloned()
                 .collect();
 
-            if has_systemd_answered && is_outage_over && now.outage == record.outage {
+            // The outage is evidence, so it stays until both supervisors have told what has failed in it.
+            if has_systemd_answered && !is_docker_silent && is_outage_over && now.outage == record.outage {
                 now.outage = None;
             }
         });
@@ -415,45 +429,4 @@ impl ApplicationRescue {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::NextStep::{Forget, Report, Start, Watch};
-    use super::RunPhase::{Changing, Down, Running};
-    use super::*;
-
-    #[test]
-    fn a_failed_program_gets_one_start_and_a_job_gets_none() {
-        for (phase, started_ms, has_failed, starts_left, is_over, step) in [
-            (Down, 0, true, 3, true, Start),
-            (Down, 20, true, 3, false, Start),
-            (Down, 20, true, 0, true, Report),
-            (Down, 20, false, 3, false, Forget),
-            (Down, 0, false, 3, true, Report),
-            (Changing, 0, true, 3, true, Report),
-            (Running, 20, false, 0, false, Watch),
-            (Running, 0, false, 3, true, Watch),
-            (Running, 20, false, 0, true, Forget),
-        ] {
-            let casualty = Casualty {
-                starts_left,
-                ..Casualty::new(Supervised::Container("db".into()), 10)
-            };
-            let mut run = LastRun {
-                phase,
-                started_ms,
-                ended_ms: 30,
-                has_failed,
-                is_job: false,
-            };
-            assert_eq!(next_step(&casualty, &run, is_over), step, "{run:?} {starts_left}");
-            run.is_job = true;
-            let of_job = if step == Start { Report } else { step };
-            assert_eq!(next_step(&casualty, &run, is_over), of_job);
-
-            let restarted = Casualty {
-                was_ended: true,
-                ..casualty
-            };
-            assert_eq!(next_step(&restarted, &run, is_over), step);
-        }
-    }
-}
+mod tests;
