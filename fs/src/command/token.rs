@@ -14,8 +14,8 @@ use clap::Args;
 use super::CommandResult;
 use super::admin::{TIMEOUT, ask};
 
-/// [`read_secret`] reads at most this much, which is far more than a token or a password takes.
-pub(crate) const SECRET_FILE_BYTES_MAX: u64 = 4096;
+/// [`read_secret`] refuses a file of this size, which is far more than a token or a password takes.
+const SECRET_FILE_BYTES_MAX: u64 = 4096;
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenSource {
@@ -43,8 +43,8 @@ impl TokenSource {
     }
 }
 
-/// Reads the beginning of a file, or of the standard input if `path` is `-`. Also decodes the byte order mark
-/// and the UTF-16 that some editors write.
+/// Reads a short file, or the standard input if `path` is `-`. Also decodes the byte order mark and the
+/// UTF-16 that some editors write.
 #[expect(clippy::disallowed_methods, reason = "the user's file, which can be a pipe")]
 pub(crate) fn read_secret(path: &Path) -> std::io::Result<String> {
     let source: Box<dyn std::io::Read> = if path == Path::new("-") {
@@ -55,6 +55,14 @@ pub(crate) fn read_secret(path: &Path) -> std::io::Result<String> {
 
     let mut bytes = Vec::new();
     source.take(SECRET_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    // Check before decoding, which can shorten the text and so hide that its end is missing.
+    if bytes.len() as u64 >= SECRET_FILE_BYTES_MAX {
+        return Err(std::io::Error::new(
+            std::io::ErrorKind::FileTooLarge,
+            format!("it must be shorter than {SECRET_FILE_BYTES_MAX} bytes"),
+        ));
+    }
+
     Ok(String::from_utf8_lossy(&parse::edited_file(&bytes)).into_owned())
 }
 
@@ -72,4 +80,29 @@ pub(crate) fn remove(store: &Path, id: &str) -> CommandResult {
         client.remove_token(request).await
     })?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_secret_is_refused_in_each_encoding() {
+        use bramble_data_dir::files::replace_file;
+        use raftstore::disk::RealDisk;
+
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
+        let read = |mark: &[u8], letter: &[u8], count: usize| {
+            let bytes = [mark.to_vec(), letter.repeat(count)].concat();
+            replace_file(&RealDisk, &path, &bytes, 0o600).unwrap();
+            read_secret(&path)
+        };
+
+        assert!(read(b"\xff\xfe", b"k\0", 3000).is_err());
+        assert!(read(b"\xef\xbb\xbf", b"k", 5000).is_err());
+        assert!(read(b"", b"k", 4096).is_err());
+        assert_eq!(read(b"", b"k", 4095).unwrap().len(), 4095);
+        assert_eq!(read(b"\xff\xfe", b"k\0", 2).unwrap(), "kk");
+    }
 }

@@ -18,7 +18,7 @@ use super::LocalDaemon;
 use crate::command::CommandResult;
 use crate::command::Explain as _;
 use crate::command::store_arg::StoreArg;
-use crate::command::token::{SECRET_FILE_BYTES_MAX, read_secret};
+use crate::command::token::read_secret;
 
 /// The lowest value for `--memory`. restic needs up to 60 MiB just to check a key.
 const MEMORY_BYTES_MIN: u64 = 100 << 20;
@@ -53,14 +53,7 @@ pub(super) struct SourceArgs {
 impl AccessArgs {
     /// Overrides `settings` with `repository` and with the options that are given.
     pub(super) fn apply(&self, settings: &mut BackupSettings, repository: Option<&str>) -> CommandResult {
-        // `read_secret` stops at its limit, so a text of that length may be incomplete.
-        let read = |path: &Path| match read_secret(path) {
-            Ok(text) if text.len() as u64 >= SECRET_FILE_BYTES_MAX => Err(anyhow!(
-                "{} must be shorter than {SECRET_FILE_BYTES_MAX} bytes",
-                path.display()
-            )),
-            read => read.cannot("read", path),
-        };
+        let read = |path: &Path| read_secret(path).cannot("read", path);
         let warn = |path: &Path, warning: &str| eprintln!("WARNING: {}: {warning}.", path.display());
 
         if let Some(repository) = repository {
