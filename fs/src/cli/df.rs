@@ -39,9 +39,9 @@ pub(super) fn df(store: &Path, all: bool, json: bool) -> CommandResult {
         // With `--all`, the administrator has asked for these sizes. Otherwise the report is useful without
         // them.
         Err(why) if all => bail!("cannot count the directories: {why}"),
-        Err(_) => report
+        Err(why) => report
             .notes
-            .push("The daemon lists no directories. It has no mount yet.".into()),
+            .push(format!("The daemon lists no directories: {why}.")),
     }
 
     if json {
