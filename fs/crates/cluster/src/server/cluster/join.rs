@@ -168,6 +168,18 @@ impl ClusterService {
             )?;
         }
 
+        // The checks above can take seconds, so they run without the lock. Another command may have
+        // overtaken this one meanwhile.
+        let nodes_now = self.catch_up().await?;
+        self.check_token(&token)?;
+        if let Some(other) = overtaking_node(request, &nodes, &nodes_now) {
+            return Err(WireError::NotNow(format!(
+                "a node named {} has just joined at {}",
+                other.name, other.listen
+            )));
+        }
+        let keeps_data = self.decide_keeps_data(&request.name, request.keeps_data)?;
+
         let op = Op::Join(JoinOp::Begin {
             name: request.name.clone(),
             listen: request.listen.clone(),
@@ -333,6 +345,17 @@ impl ClusterService {
     }
 }
 
+/// A node that has taken the name or the address of the request since the nodes were those of `before`.
+fn overtaking_node<'a>(
+    request: &JoinRequest,
+    before: &[NodeInfo],
+    now: &'a [NodeInfo],
+) -> Option<&'a NodeInfo> {
+    now.iter()
+        .filter(|node| node.name == request.name || node.listen == request.listen)
+        .find(|node| before.iter().all(|earlier| earlier.id != node.id))
+}
+
 /// Identifies a join, so that the leader recognises its repeat. Only the joining machine can repeat it: each
 /// join has a new key in its certificate request, and TLS hides that request from others.
 fn request_hash(request: &JoinRequest) -> [u8; 32] {
@@ -351,5 +374,32 @@ fn member(node: NodeInfo) -> Member {
         node_id: node.id,
         name: node.name,
         listen: node.listen,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_node_with_the_same_name_or_address_has_overtaken_a_join() {
+        let node = |id: NodeId, name: &str, listen: &str| NodeInfo {
+            id,
+            name: name.into(),
+            listen: listen.into(),
+            leaving: false,
+        };
+        let request = JoinRequest {
+            name: "a".into(),
+            listen: "192.0.2.1:7400".into(),
+            ..JoinRequest::default()
+        };
+        let before = [node(1, "a", "192.0.2.1:7400")];
+        let has_overtaken = |present: NodeInfo| overtaking_node(&request, &before, &[present]).is_some();
+
+        assert!(!has_overtaken(node(1, "a", "192.0.2.1:7400")));
+        assert!(!has_overtaken(node(2, "b", "192.0.2.2:7400")));
+        assert!(has_overtaken(node(2, "a", "192.0.2.2:7400")));
+        assert!(has_overtaken(node(2, "b", "192.0.2.1:7400")));
     }
 }
