@@ -73,6 +73,10 @@ impl DockerArgs {
         }
     }
 
+    pub(super) fn is_given(&self) -> bool {
+        self.no_docker || self.docker_socket.is_some()
+    }
+
     /// The same options for a command line, with a leading space.
     pub(crate) fn to_arguments(&self) -> Result<String> {
         Ok(match &self.docker_socket {

@@ -58,6 +58,7 @@ const PASSWORD_BYTES_MAX: usize = 8;
 const CHECK_INTERVAL_S: u32 = 2;
 /// keepalived ends a check after this time, seconds. [`self::check`] always ends earlier.
 const CHECK_TIMEOUT_S: u32 = 5;
+const ADDRESS_MISSING: &str = "add --address: the other options are used only together with it";
 
 #[derive(Debug, Args)]
 pub(crate) struct VipArgs {
@@ -84,7 +85,7 @@ pub(crate) struct VipArgs {
     #[arg(long)]
     output: Option<PathBuf>,
     /// Make this node forget the virtual address, and delete the configuration that this command has written.
-    #[arg(long, conflicts_with_all = ["address", "interface", "password_file", "router_id"])]
+    #[arg(long, conflicts_with_all = ["address", "interface", "password_file", "router_id", "docker_socket", "no_docker"])]
     remove: bool,
 }
 
@@ -151,6 +152,11 @@ struct ConfigurationInput<'a> {
 pub(crate) fn vip(args: VipArgs) -> CommandResult {
     if args.remove {
         return remove(&args);
+    }
+    // `configure` cannot check this: `bramble bootstrap` gives it options for Docker also if the saved
+    // settings apply.
+    if args.address.is_none() && args.docker.is_given() {
+        bail!("{ADDRESS_MISSING}");
     }
 
     let has_changed = configure(&args)?;
@@ -248,7 +254,7 @@ fn choose_settings(args: &VipArgs, layout: &Layout) -> Result<VipSettings> {
     }
 
     if args.interface.is_some() || args.password_file.is_some() || args.router_id.is_some() {
-        bail!("add --address: the other options are used only together with it");
+        bail!("{ADDRESS_MISSING}");
     }
     saved_settings(layout)
 }
@@ -603,6 +609,17 @@ mod tests {
         }
         assert_eq!(address("2001:db8::7/64").unwrap().prefix, 64);
         assert!(keepalived_path(Path::new("/a b")).is_err() && keepalived_path(Path::new("/a\"")).is_err());
+    }
+
+    #[test]
+    fn the_options_for_docker_need_an_address() {
+        let dir = tempfile::tempdir().unwrap();
+        let output = dir.path().join("keepalived.conf");
+        for socket in [None, Some(dir.path().join("docker.sock"))] {
+            let args = VipArgs::new(dir.path(), None, None, DockerArgs::at(socket), &output);
+            let refusal = vip(args).unwrap_err().to_string();
+            assert!(refusal.starts_with("add --address"), "{refusal}");
+        }
     }
 
     #[test]
