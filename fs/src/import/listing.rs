@@ -133,11 +133,14 @@ pub(super) fn find_listed(
 /// Asks the filesystem for the stamp of `path`, also if the kernel has one in its cache. `None` after any
 /// error.
 pub(super) fn present_stamp(tree: &OpenTree, path: &Path) -> Option<FileStamp> {
+    present_stat(tree, path).as_ref().map(FileStamp::of)
+}
+
+/// Like [`present_stamp`], with the whole result of stat.
+pub(super) fn present_stat(tree: &OpenTree, path: &Path) -> Option<Statx> {
     let file = tree.open(path, OFlags::PATH).ok()?;
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-    Some(FileStamp::of(
-        &rustix::fs::statx(file, "", flags, StatxFlags::BASIC_STATS).ok()?,
-    ))
+    rustix::fs::statx(file, "", flags, StatxFlags::BASIC_STATS).ok()
 }
 
 /// Lists the tree. Enters a directory below the root only if `enters` is true for it.
@@ -177,7 +180,13 @@ pub(super) fn list_tree(tree: &OpenTree, enters: impl Fn(&Path) -> bool) -> Impo
             }
         }
 
-        vanished::confirm(tree, unread)?;
+        for (path, stat) in vanished::confirm(tree, unread)? {
+            let stamp = admit(tree, &path, &stat, device_of(&root), &count)?;
+            if stamp.is_dir() && enters(&path) {
+                next.push(path.clone());
+            }
+            listing.insert(path, stamp);
+        }
         level = next;
     }
     Ok(listing)
@@ -216,16 +225,28 @@ fn list_directory(
             continue;
         };
 
-        let stamp = FileStamp::of(&stat);
-        // Refuse a mount inside the tree, because inode numbers identify hard links only within one
-        // filesystem.
-        if stamp.is_dir() && device_of(&stat) != device {
-            return Err(ImportError::OtherFilesystem(tree.show(&dir.join(name))));
-        }
-        if count.fetch_add(1, Ordering::Relaxed) >= NAMES_MAX {
-            return Err(ImportError::TooManyNames(tree.name.clone()));
-        }
+        let stamp = admit(tree, &dir.join(name), &stat, device, count)?;
         found.push((name.to_owned(), Some(stamp)));
     }
     Ok(found)
+}
+
+/// Checks and counts a name for the listing, and returns its stamp. `device` and `count` are those of
+/// [`list_directory`].
+fn admit(
+    tree: &OpenTree,
+    path: &Path,
+    stat: &Statx,
+    device: u64,
+    count: &AtomicUsize,
+) -> ImportResult<FileStamp> {
+    let stamp = FileStamp::of(stat);
+    // Refuse a mount inside the tree, because inode numbers identify hard links only within one filesystem.
+    if stamp.is_dir() && device_of(stat) != device {
+        return Err(ImportError::OtherFilesystem(tree.show(path)));
+    }
+    if count.fetch_add(1, Ordering::Relaxed) >= NAMES_MAX {
+        return Err(ImportError::TooManyNames(tree.name.clone()));
+    }
+    Ok(stamp)
 }
