@@ -80,9 +80,9 @@ impl Remounter {
 
         let mounts = mount_table::read_own().unwrap_or_default();
         let number = device_number(device.rdev());
-        match mount_table::mounted_on(&mounts, Path::new(point)).last() {
+        match mount_table::mounted_on(&mounts, Path::new(&point)).last() {
             Some(mount) if mount.device == number => self.note_mounted(device.ino()),
-            None if self.take_request(device.ino()) => request_mount(point),
+            None if self.take_request(device.ino()) => request_mount(&point),
             _ => {}
         }
     }
@@ -128,16 +128,21 @@ fn request_mount(point: &str) {
 }
 
 /// Returns the device file and the mount point of the filesystem that contains `path`.
-fn fstab_entry<'t>(fstab: &'t str, path: &Path) -> Option<(PathBuf, &'t str)> {
+fn fstab_entry(fstab: &str, path: &Path) -> Option<(PathBuf, String)> {
     let lines = fstab.lines().map(str::split_whitespace);
     let (source, point) = lines
         .filter_map(|mut fields| fields.next().zip(fields.next()))
+        .map(|(source, point)| (mount_table::unescape(source), mount_table::unescape(point)))
         .filter(|(source, point)| !source.starts_with('#') && path.starts_with(point))
         .max_by_key(|(_, point)| point.len())?;
 
     let device = match source.split_once('=') {
-        Some((tag, value)) => format!("/dev/disk/by-{}/{}", tag.to_lowercase(), value.trim_matches('"')),
-        None => source.to_owned(),
+        Some((tag, value)) => {
+            // udev has its own escape for a space in the name of a link.
+            let name = value.trim_matches('"').replace(' ', r"\x20");
+            format!("/dev/disk/by-{}/{name}", tag.to_lowercase())
+        }
+        None => source,
     };
     Some((device.into(), point))
 }

@@ -132,8 +132,9 @@ pub fn containing<'t>(table: &'t str, path: &Path) -> Option<MountEntry<'t>> {
     above.max_by_key(|mount| mount.escaped_point.len())
 }
 
-/// The kernel writes space, tab, newline and backslash as octal numbers.
-fn unescape(field: &str) -> String {
+/// The kernel writes space, tab, newline and backslash as octal numbers. So does fstab.
+#[must_use]
+pub fn unescape(field: &str) -> String {
     let field = field.replace("\\040", " ").replace("\\011", "\t");
     field.replace("\\012", "\n").replace("\\134", "\\")
 }

@@ -37,9 +37,17 @@ fn fstab_names_the_device_of_the_store() {
         let fstab = format!("{source}\t/srv ext4\n\n#/dev/old /srv ext4\n/dev/b /srv/st ext4\n/dev/c / ext4");
         assert_eq!(
             fstab_entry(&fstab, Path::new("/srv/store")),
-            Some((device.into(), "/srv"))
+            Some((device.into(), "/srv".into()))
         );
     }
+}
+
+#[test]
+fn fstab_can_have_a_space_in_a_label_and_in_a_mount_point() {
+    let fstab = "/dev/c / ext4\nLABEL=USB\\040DISK /media/USB\\040DISK ext4";
+    let (device, point) = fstab_entry(fstab, Path::new("/media/USB DISK/store")).unwrap();
+    assert_eq!(point, "/media/USB DISK");
+    assert_eq!(device, Path::new(r"/dev/disk/by-label/USB\x20DISK"));
 }
 
 #[test]
