@@ -174,7 +174,7 @@ impl FileCopier<'_> {
                 }
             }
             Ok(FileStamp::of(&stat_of(&copy)?).looks_like(&job.stamp)
-                && copied_xattrs(&copy)? == outcome.attributes.xattrs
+                && outcome.attributes.xattrs.matches(&copied_xattrs(&copy)?)
                 && (!outcome.contents.has_changed || outcome.contents.is_in(&open_for_reading(&copy)?)?))
         };
         compare().map_err(|error| ImportError::io("read", &self.target.show(job.path), error))

@@ -21,6 +21,9 @@ use super::path_of;
 
 /// Linux's limit for one value, and for the list of names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
+/// SELinux lets nobody remove its label from a file.
+const SELINUX_LABEL: &[u8] = b"security.selinux";
+
 /// The extended attributes of a file, with its ACLs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct XattrSet(pub BTreeMap<Vec<u8>, Vec<u8>>);
@@ -52,17 +55,12 @@ impl XattrSet {
     }
 
     /// Gives `file` exactly these extended attributes, except that a surplus label of SELinux stays. Returns
-    /// whether the file had different ones.
+    /// whether it has changed the file.
     pub fn write(&self, file: impl AsFd) -> Result<bool> {
         let path = path_of(&file);
         let present = Self::read(&file)?;
-        // Remove the surplus ones, such as the ACLs that a new file has inherited from its directory. SELinux
-        // lets nobody remove its label.
-        for name in present
-            .0
-            .keys()
-            .filter(|name| !self.0.contains_key(*name) && *name != b"security.selinux")
-        {
+        // Remove the surplus ones, such as the ACLs that a new file has inherited from its directory.
+        for name in present.0.keys().filter(|name| self.is_surplus(name)) {
             rustix::fs::removexattr(&path, &name[..])?;
         }
 
@@ -71,7 +69,21 @@ impl XattrSet {
                 rustix::fs::setxattr(&path, &name[..], value, XattrFlags::empty())?;
             }
         }
-        Ok(present != *self)
+        Ok(!self.matches(&present))
+    }
+
+    /// Whether [`Self::write`] would leave a file alone that has the attributes `present`.
+    #[must_use]
+    pub fn matches(&self, present: &Self) -> bool {
+        let has_all = self
+            .0
+            .iter()
+            .all(|(name, value)| present.0.get(name) == Some(value));
+        has_all && !present.0.keys().any(|name| self.is_surplus(name))
+    }
+
+    fn is_surplus(&self, name: &[u8]) -> bool {
+        !self.0.contains_key(name) && name != SELINUX_LABEL
     }
 }
 
@@ -152,4 +164,20 @@ impl FileAttributes {
 /// `statx` of an open file, which may be opened with `O_PATH`.
 pub fn stat_of(file: impl AsFd) -> Result<rustix::fs::Statx> {
     rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_surplus_label_of_selinux_is_no_difference() {
+        let one = |name: &[u8], value: u8| XattrSet(BTreeMap::from([(name.to_vec(), vec![value])]));
+        let none = XattrSet::default();
+
+        assert!(none.matches(&one(SELINUX_LABEL, 1)));
+        assert!(!none.matches(&one(b"user.a", 1)));
+        assert!(!one(SELINUX_LABEL, 1).matches(&none));
+        assert!(!one(SELINUX_LABEL, 1).matches(&one(SELINUX_LABEL, 2)));
+    }
 }
