@@ -75,6 +75,9 @@ fn change(location: &OwnedFd, group: u32) -> io::Result<()> {
             Mode::from_raw_mode(mode | added),
         )?;
     }
+
+    // The group comes last, because on the top directory it marks the walk as finished. So a program loses its
+    // set-user-id and set-group-id bits. The kubelet restores them, but the whole group can now rewrite it.
     Ok(rustix::fs::chownat(
         location,
         "",

@@ -232,7 +232,8 @@ async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError>
         return json(&hidden.await.map_err(refused)?);
     }
 
-    // A label. Kubernetes's labels begin with `bramble.`, and need no other prefix.
+    // A label, which each client sends alone in its request. Kubernetes's labels begin with `bramble.`, and
+    // need no other prefix.
     if let Some((key, value)) = given
         .iter()
         .find(|(key, _)| key.starts_with(LABEL_OPTION_PREFIX) || key.starts_with("bramble."))

@@ -187,6 +187,8 @@ impl Copier<'_> {
         if inode.nlink > 1 {
             self.links.insert(inode.ino, path.to_owned());
         }
+        // Hide the error's kind, so that the export goes on: ext4 also reports a full device if the extended
+        // attributes exceed one block. A target that is really full fails the next write.
         self.attributes(inode, path).map_err(io::Error::other)
     }
 
