@@ -109,6 +109,8 @@ impl ResticRepository {
                 command.arg("--include").arg(pattern);
             }
         }
+
+        refuse_fallocate(&mut command);
         command
     }
 }
@@ -324,7 +326,6 @@ impl BackupDownload<'_> {
     ) -> Result<Option<DownloadFailure>, BackupError> {
         // The administrator waits, so restic may use all processors.
         command.env_remove("GOMAXPROCS");
-        refuse_fallocate(&mut command);
 
         // The errors go to a file. A broken connection causes two for each restored file, which is too much
         // for the memory.

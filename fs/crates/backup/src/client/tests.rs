@@ -219,6 +219,34 @@ fn restic_is_ended_at_its_limits() {
 }
 
 #[test]
+fn no_restore_allocates_files_in_advance() {
+    // Without this, only root may install a filter. It affects only this thread and its children.
+    rustix::thread::set_no_new_privs(true).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let script = format!("exec fallocate --length 4096 {}/file", dir.path().display());
+    shell(
+        dir.path(),
+        &format!("cat >restic <<'END'\n#!/bin/sh\n{script}\nEND\nchmod +x restic"),
+    );
+    let settings = BackupSettings {
+        environment: [("PATH".into(), format!("{}:/usr/bin", dir.path().display()))].into(),
+        ..BackupSettings::default()
+    };
+    let catalog = BackupCatalog::of(&[
+        snapshot(1, "old", "volume:web"),
+        snapshot(1, "of-old", "describes:old"),
+    ]);
+    let backup = catalog.newest("web", None).unwrap();
+
+    let output = ResticRepository::new(settings, dir.path())
+        .restore_command(backup, &PathSet::everything(), dir.path(), (0, 17))
+        .output()
+        .unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("not supported"), "{output:?}");
+}
+
+#[test]
 fn errors_name_their_files_also_with_colons_and_newlines() {
     let dir = tempfile::tempdir().unwrap();
     shell(dir.path(), "touch a 'a: half' 'new\nline'");
