@@ -243,7 +243,9 @@ impl MemoryFile {
     /// Makes this log the current one. Frees the slot and the payloads of the earlier one.
     pub(super) fn switch(&mut self) -> io::Result<()> {
         self.make_current()?;
-        self.payloads.release_reserved();
+        if let Some(unused) = self.payloads.release_reserved() {
+            self.punch(PAYLOADS_START + unused.start, unused.len())?;
+        }
         self.free_log(1 - self.slot, LOG_BYTES_MAX)
     }
 
@@ -359,5 +361,22 @@ impl MemoryFile {
     fn punch(&self, offset: usize, len: usize) -> io::Result<()> {
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         Ok(rustix::fs::fallocate(&self.file, how, offset as u64, len as u64)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_memory_of_an_earlier_logs_payloads_is_returned() {
+        let payload = vec![1; 8 << 20];
+        let mut earlier = MemoryFile::create().unwrap();
+        earlier.write_payload(&payload).unwrap();
+        let mut successor = earlier.successor(8 << 20).unwrap();
+        assert_eq!(successor.read_payload(7 << 20, 1).unwrap()[0], 1);
+
+        successor.switch().unwrap();
+        assert_eq!(successor.read_payload(7 << 20, 1).unwrap()[0], 0);
     }
 }

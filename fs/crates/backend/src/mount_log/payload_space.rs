@@ -26,8 +26,7 @@ pub(super) struct PayloadSpace {
     free: BTreeMap<usize, usize>,
     /// Everything from this offset on is unused.
     end: usize,
-    /// The end of the pages that may have been written, and so take memory. See `release_reserved` for an
-    /// exception.
+    /// The end of the pages that may have been written, and so take memory.
     touched: usize,
     /// Everything below this belongs to an earlier log.
     reserved: usize,
@@ -52,14 +51,14 @@ impl PayloadSpace {
         self.touched = self.reserved;
     }
 
-    /// The earlier log is not needed any more, so its block can be used again. The range that `give_back` may
-    /// return is not punched out. Those pages then keep their memory although they lie above `touched`, until
-    /// the area has grown over them and shrinks again.
-    pub(super) fn release_reserved(&mut self) {
+    /// The earlier log is not needed any more, so its block can be used again. Returns a range to punch out,
+    /// as `give_back` does.
+    pub(super) fn release_reserved(&mut self) -> Option<Range<usize>> {
         let len = std::mem::take(&mut self.reserved);
-        if len > 0 {
-            let _ = self.give_back(0, len);
+        if len == 0 {
+            return None;
         }
+        self.give_back(0, len)
     }
 
     /// Returns the offset of `len` unused bytes, or `None` if there is no space.
