@@ -122,7 +122,9 @@ fn members(
     candidates: &BTreeMap<ProjectId, Candidate>,
     by_history: &BTreeSet<(ProjectId, ProjectId)>,
 ) -> Vec<ProjectId> {
-    // Either end of the span tells its history. Without both ends, the span counts as removed.
+    // Either end of the span tells its history. If both are gone, the span counts as removed, although a
+    // snapshot between them may exist. That only delays a removal: the snapshot GC passes the rows of the
+    // last one on to that snapshot, and the device then counts the chunk again, with a new span.
     let Some(end) = candidates.get(&span.last).or(candidates.get(&span.first)) else {
         return Vec::new();
     };
