@@ -148,7 +148,7 @@ impl ClusterService {
         })
     }
 
-    /// Checks and commits `bramble node set NODE --data ...`. The chunks move later, in the background.
+    /// Checks and commits `bramble node set` with `--data`. The chunks move later, in the background.
     pub(super) async fn set_data_as_leader(
         &self,
         request: &SetNodeDataRequest,
