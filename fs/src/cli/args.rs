@@ -136,7 +136,7 @@ pub(super) enum Command {
     Df {
         #[command(flatten)]
         store: StoreArg,
-        /// Count all files of the directories outside of volumes. That can take minutes.
+        /// Count all files of the plain directories, which are in no volume. That can take minutes.
         #[arg(long)]
         all: bool,
         /// Print all figures and all volumes as JSON, for scripts.

@@ -68,7 +68,7 @@ enum BackupCommand {
     Test {
         #[command(flatten)]
         store: StoreArg,
-        /// The volume, or / for the files outside of volumes [default: the next one in turn].
+        /// The volume, or / for the plain directories [default: the next one in turn].
         volume: Option<String>,
     },
     /// List the backups in the repository.

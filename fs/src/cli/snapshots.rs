@@ -36,7 +36,7 @@ use crate::command::store_arg::StoreArg;
 pub(super) struct SnapshotArgs {
     #[command(flatten)]
     store: StoreArg,
-    /// The volumes, or / for all files outside of volumes, and then the name of the snapshot. Also VOLUME@SNAPSHOT.
+    /// The volumes, or / for all plain directories, and then the name of the snapshot. Also VOLUME@SNAPSHOT.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
     /// Take the volumes and the directories that this stack of Swarm, or this project of Compose, can write.
@@ -51,7 +51,7 @@ pub(super) struct SnapshotArgs {
 pub(super) struct SnapshotRestoreArgs {
     #[command(flatten)]
     store: StoreArg,
-    /// The volumes, or paths outside of volumes, and then the name of the snapshot. Also VOLUME@SNAPSHOT.
+    /// The volumes, or paths of plain directories, and then the name of the snapshot. Also VOLUME@SNAPSHOT.
     #[arg(required_unless_present = "stack", value_name = "NAME")]
     names: Vec<String>,
     /// Restore the volumes and the directories that this stack of Swarm, or this project of Compose, can write.

@@ -66,11 +66,11 @@ pub(super) enum VolumeCommand {
     Set {
         #[command(flatten)]
         store: StoreArg,
-        /// Name of the volume, or / for the schedule of the files outside of volumes.
+        /// Name of the volume, or / for the schedule of the plain directories.
         #[arg(required_unless_present = "all")]
         name: Option<String>,
         /// Set the default for --snapshots. It holds for all volumes without a schedule of their own, also for
-        /// later ones, and for the files outside of volumes.
+        /// later ones, and for the plain directories.
         #[arg(long, conflicts_with = "name")]
         all: bool,
         #[command(flatten)]

@@ -31,7 +31,7 @@ use crate::{administrator, judges, lease_rules, lockers, os, trace};
 const CALLS_MAX: u32 = 2000;
 /// The lock of a dead program takes longest.
 const READ_TIME_MAX: Duration = Duration::from_secs(60);
-/// With a single fault, a call on a healthy node waits no longer. docs/SEMANTICS.md promises 8 s. A call here can make
+/// With a single fault, a call on a healthy node waits no longer. docs/LIMITS.md promises 8 s. A call here can make
 /// several requests, and tied votes add to that.
 const WAIT_MAX: Duration = Duration::from_secs(16);
 /// A device that hangs is noticed later than a dead node.

@@ -47,7 +47,7 @@ use crate::command::{CommandResult, day, tree};
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     source: SourceArgs,
-    /// The volume to restore, or / for the files outside of volumes. Several volumes, and paths outside of volumes, go back
+    /// The volume to restore, or / for all plain directories. Several volumes, and paths of plain directories, go back
     /// together.
     #[arg(required_unless_present_any = ["all", "stack"], value_name = "NAME")]
     names: Vec<String>,

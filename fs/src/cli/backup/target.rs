@@ -41,7 +41,7 @@ pub(super) struct TargetArgs {
     /// backups that the repository has].
     #[arg(long, value_name = "RULES")]
     keep: Option<BackupRetention>,
-    /// Do not save this path outside of volumes. Repeat the option for each path. The list replaces the earlier one.
+    /// Do not save this path, which must be in no volume. Repeat the option for each path. The list replaces the earlier one.
     #[arg(long, value_name = "PATH")]
     ignore: Vec<PathBuf>,
     /// Save the paths of an earlier --ignore again.

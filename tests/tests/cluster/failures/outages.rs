@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const LEASE_VALIDITY: Duration = Duration::from_secs(4);
 /// Healthy nodes wait 6 s for another node. The rest is for a busy machine.
 const WAIT_MAX: Duration = Duration::from_secs(7);
-/// SEMANTICS.md promises these times for an election, also for one that follows a time without a majority.
+/// LIMITS.md promises these times for an election, also for one that follows a time without a majority.
 const ELECTION_TIME: Duration = Duration::from_secs(3);
 const TIED_VOTE_TIME: Duration = Duration::from_secs(1);
 
