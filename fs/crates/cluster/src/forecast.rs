@@ -13,6 +13,9 @@
 //! Chunks, the immutable pieces of file data, are spread evenly over a fixed number of *placement groups*,
 //! and each node stores whole groups. So the size of all data is estimated as one node's bytes per group,
 //! times the number of groups. A *witness* is a node that votes, but keeps no data.
+//!
+//! A plan is an estimate, and reserves no space. It does not decide whether a removal is safe: for that, the
+//! leader asks whether the remaining nodes have all their chunks (`server/removal.rs`).
 
 use bramble_base::human::human_bytes;
 use bramble_chunk::roles::{self, DATA_NODES_MIN};

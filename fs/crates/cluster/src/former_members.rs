@@ -38,7 +38,9 @@ impl FormerMembers {
         Self(serde_json::from_slice(&bytes).unwrap_or_default())
     }
 
-    /// Adds `nodes` to the list in the store. Each replaces an older entry with the same address.
+    /// Adds `nodes` to the list in the store. Each replaces an older entry with the same address. The list is
+    /// durable when this returns. The recovery calls this before it removes the nodes, so a crash in between
+    /// loses none of them, and a repeated call is harmless.
     ///
     /// # Errors
     /// If the list cannot be written.

@@ -13,6 +13,9 @@
 //!
 //! - Each message on a link carries the log index that this node has applied. The leader passes it on in its
 //!   grants, so the next holder of a lease sees all changes that were committed under it.
+//! - Messages may get lost when a link breaks. The next hello tells the leader what this node really holds,
+//!   and the holder repeats its unanswered requests. The holder may use its leases without a link, because
+//!   the leader frees none before it is returned, or the keep-alives have stopped and it has run out.
 //! - Once a leader has welcomed this node, the node takes no order from the leader of an earlier term.
 //! - A daemon that inherits leases from the last one sends no hello before its holder is set. An empty hello
 //!   would let the leader give those leases away. Until then, `report_leases` tells the leader which of them

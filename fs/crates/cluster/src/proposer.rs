@@ -9,12 +9,14 @@
 //!
 //! - A caller gets its answer only after this node has applied the entry. So its next read sees the change.
 //! - If the session has expired, the op moves to the next session only if it certainly was not applied, and
-//!   relies on nothing of the old session.
+//!   relies on nothing of the old session. Otherwise the caller gets `SessionExpired`. The answers have ended
+//!   with the session, so that error does not say whether an earlier attempt was applied.
 //! - Before the leader ends the session of a silent node, it may *suspend* it. The state machine then refuses
-//!   the proposal, which waits until the session resumes or ends.
+//!   the proposal, and does not remember that refusal as its answer. So the proposer waits until the session
+//!   resumes or ends, and sends the same number again.
 //! - A restarted daemon can continue the mount of the last one, with the help of the *mount log*: records in
-//!   memory that outlive a daemon. It notes the proposals that carry changes of applications. If this daemon
-//!   ends before the answer, the next one asks the cluster for the outcome (`session.rs`).
+//!   memory that outlive a daemon. The mount log notes the proposals that carry changes of applications. If
+//!   this daemon ends before the answer, the next one asks the cluster for the outcome (`session.rs`).
 //! - The proposals in flight are limited in number and bytes. A caller that gives up before its proposal is
 //!   admitted leaves nothing behind. After that, the proposal runs to its end.
 

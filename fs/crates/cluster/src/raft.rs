@@ -38,8 +38,8 @@ pub fn config(cluster_id: &str) -> Result<Arc<Config>, ConfigError> {
         election_timeout_max: ELECTION_TIMEOUT_MAX.as_millis() as u64,
         // With pre-vote, an election needs a majority that has missed the leader's heartbeats.
         enable_pre_vote: Some(true),
-        // A leader that restarts must win a new election, and so begins with a pre-vote. A higher term would
-        // depose its successor.
+        // A leader that restarts begins as a follower, and so needs a pre-vote like any other node. Otherwise
+        // it would start an election in a higher term at once, which would depose its successor.
         enable_leader_restore: Some(false),
         max_payload_entries: APPEND_ENTRIES_MAX,
         max_append_entries: Some(256),
@@ -61,6 +61,8 @@ pub fn config(cluster_id: &str) -> Result<Arc<Config>, ConfigError> {
 }
 
 /// Returns the leader that this node knows: `None` during an election, or if this node is not a member yet.
+/// This is only the node's belief, like all answers of this module: the others may have elected a successor.
+/// A caller that must be sure needs a read index, which a majority confirms.
 #[must_use]
 pub fn leader(raft: &Raft) -> Option<NodeId> {
     raft.server_metrics().borrow_watched().current_leader

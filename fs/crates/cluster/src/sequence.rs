@@ -12,8 +12,15 @@
 //! - Below the chunk low watermark, no further proposal will refer to a new chunk. The nodes may drop those
 //!   that no file uses.
 //!
+//! Proposals can reach the log out of order, so the state machine only ever raises the two watermarks. A
+//! number is in use from when it is taken until its answer has arrived, or, for a chunk, the answer to the
+//! proposal that refers to it. So no proposal can raise a watermark above a number that another one still
+//! needs.
+//!
 //! A session can outlive its daemon. Each daemon then counts in a range of its own, above those of the
-//! earlier ones, so no number is used twice.
+//! earlier ones, so no number is used twice. Its first proposal thus raises the acknowledgement low watermark
+//! above all their numbers. So the daemon must first ask for the answers that its predecessor has not got
+//! (`session.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -3,7 +3,8 @@
 //! A number of entries would not say for how long applications wait. So the *lag* is the age of the oldest
 //! log index that this node knows of and has not applied. The node learns of indices from the leader's
 //! answers to its keep-alives (one message each second). Those answers say how far each node has applied the
-//! log. Only this node's monotonic clock is used.
+//! log. Only this node's monotonic clock is used. The node learns of an entry only after its commit, so the
+//! lag can be too short, but never too long.
 //!
 //! A node *lags* once its lag reaches 5 s, and then counts as fail-slow: it answers, but is too slow for the
 //! others to rely on. It recovers when its lag has stayed below 1 s for as long as it lagged before, but for

@@ -13,8 +13,9 @@
 //! it turns that answer into a [`ClusterView`]. The same figures give the same verdict.
 //!
 //! [`FailSlowDetector`] holds this node's measurements. The session (`session.rs`) calls it around each
-//! keep-alive, and a task of its own probes the links. This module only measures and judges.
-//! docs/design/fail-slow.md lists what the cluster does about a fail-slow node.
+//! keep-alive, and a task of its own probes the links. This module only measures and judges. Other modules
+//! move the leadership away from a fail-slow node, wait for it neither to store nor to read file data, and
+//! report it in `status` (docs/design/fail-slow.md).
 
 mod lag;
 mod link;
@@ -46,7 +47,7 @@ static PROBE_DATA: [u8; 64 << 10] = [0; 64 << 10];
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time between two checks which links are due. A doubtful link is due each time.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that the leader has not heard for this long may be behind a bad link.
+/// A node that the leader has not heard for this long may have a bad link.
 const DOUBTFUL_SILENCE: Duration = Duration::from_millis(2500);
 
 /// Returns the bytes that this node's network interface has sent and received, if they are known. They show

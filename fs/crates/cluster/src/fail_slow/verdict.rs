@@ -3,7 +3,8 @@
 //! A fail-slow node still answers, but far more slowly than the others. Each node reports to the leader
 //! whether it lags behind the log, and how long a probe of 64 KiB takes on its link to each other node. The
 //! leader sends all reports to all nodes. The verdict depends on nothing else, so nodes with the same reports
-//! agree. Reports of nodes that the leader no longer hears are ignored.
+//! agree. The leader *hears* a node while its keep-alives, one message each second, arrive. The reports of
+//! other nodes are out of date, and are ignored.
 //!
 //! - A link is *slow* if all its probes of 10 s took over 30 ms, and five times as long as the best link of
 //!   the cluster. So if all links are equally slow, none counts.

@@ -16,7 +16,9 @@
 //!
 //! This node remembers only reports of running nodes that it has found current. So a copy that is refused
 //! changes nothing. A new start is saved at once, and the number of frames every 10 minutes. A lost or stale
-//! file only makes this node miss a copy. It never makes it refuse a current journal.
+//! file only makes this node miss a copy. It never makes this node refuse a current journal: a sender reports
+//! only a start and frames that are on its device, so even after a crash its store has at least what any
+//! earlier report has said.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

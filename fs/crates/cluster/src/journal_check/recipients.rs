@@ -3,14 +3,14 @@
 //! The other nodes remember these reports, to recognise an older copy of this store. If all nodes got each
 //! report, the work of an idle cluster would grow with the square of its nodes. But an idle journal does not
 //! change. So a round goes to the nodes that have not confirmed the present state yet, and to two of the
-//! others in turn.
+//! others in turn. A node that misses a report has not confirmed it, and so gets the next round too.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use raftstore::meta::NodeId;
 
-/// So many nodes get a report that they have already. It shows them that this node still runs, so they can
-/// stop a second copy of its store from starting.
+/// In each round, this many nodes get a report that they have already. It shows them that this node still
+/// runs, so they can stop a second copy of its store from starting.
 const REPEATS_PER_ROUND: usize = 2;
 
 #[derive(Default)]

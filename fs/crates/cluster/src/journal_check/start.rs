@@ -2,7 +2,9 @@
 //!
 //! A node tells the other nodes the number of each start. If it later comes up with a lower number, or with
 //! the same number and another nonce, they know that it runs from an older copy of its store, and keep it out
-//! of Raft (`known.rs`).
+//! of Raft (`known.rs`). A crash cannot cause that: the node saves each number durably before it tells
+//! another node (`mod.rs`). A crash between those two steps leaves it with a higher number than the others
+//! know, which they accept.
 
 use bramble_data_dir::files;
 use bramble_data_dir::layout::{Layout, StoreError, save_json};

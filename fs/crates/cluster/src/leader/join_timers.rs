@@ -12,6 +12,11 @@
 //! The token of a spare card (a prepared SD card that replaces a dead node) never expires. It needs no case
 //! here: its remaining time is `u64::MAX`, so its deadline saturates, and no time ever seems to have passed.
 //!
+//! The counts of two leaders may differ, and an op may be proposed twice. Neither does harm. The state
+//! machine only ever lowers a token's time, and ignores the end of a join that is no longer pending. It also
+//! keeps a node whose join has timed out, if that node has opened a session (its registration for changing
+//! files) meanwhile.
+//!
 //! `reconcile.rs` calls [`JoinTimers::update`] in each round, and proposes the result if this node leads.
 
 use std::collections::BTreeMap;
@@ -23,8 +28,8 @@ use raftstore::meta::{JoinOp, NodeId, Op, Reader};
 
 /// A new node that has neither confirmed its join nor started is removed after this time.
 pub const CONFIRM_WITHIN: Duration = Duration::from_mins(5);
-/// The remaining time of a token is committed when a tenth of it has passed, and at least this often. Each commit writes
-/// to all devices.
+/// The remaining time of a token is committed when a tenth of it has passed, and at least this often. Each
+/// commit writes to all devices.
 const COMMIT_INTERVAL_S_MAX: u64 = 600;
 
 /// The deadlines on this node's monotonic clock.

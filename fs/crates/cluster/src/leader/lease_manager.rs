@@ -26,6 +26,12 @@
 //!   the log that far before it uses the lease.
 //! - A session has at most one link, and messages from its earlier links are ignored.
 //! - A broken link frees no lease, because the node may still use it.
+//!
+//! A leader that has been replaced may not know that yet, and go on granting. Such a grant cannot conflict
+//! with those of its successor. The successor grants nothing before the holder has reported to it, or the
+//! holder's leases have run out. A holder that the successor has welcomed takes no more orders from an
+//! earlier term (`lease_client.rs`). And the old leader cannot extend any lease, because a majority must
+//! confirm that (`leadership.rs`).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -91,8 +97,8 @@ pub struct BlockingSession {
     pub session: SessionId,
     /// Without a link, the session cannot return leases.
     pub has_link: bool,
-    /// The oldest request that waits for it. If two snapshots of this struct are equal, that request has made
-    /// no progress.
+    /// The oldest request that waits for it. If this struct is equal at two checks, that request has made no
+    /// progress.
     oldest_request: QueuePosition,
 }
 
@@ -300,7 +306,7 @@ impl LeaseManager {
     }
 
     /// False if the table has neither a report of the session's leases nor a record of what it has granted
-    /// without one. A leader that restarts can keep its term, but loses the record.
+    /// without one. The record is only in memory, so a restart of the daemon loses it.
     pub(super) fn knows(&self, session: SessionId) -> bool {
         self.state()
             .table
@@ -532,7 +538,8 @@ impl Observer for SessionObserver {
         for event in events {
             match event {
                 Event::SessionExpired { session } => lease_manager.session_over(*session, index),
-                // A leader never receives a snapshot, so this node does not lead any more.
+                // A Raft snapshot has replaced the state. A leader never receives one, so this node does not
+                // lead any more.
                 Event::Reset => lease_manager.end(),
                 _ => {}
             }

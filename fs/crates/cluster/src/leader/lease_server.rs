@@ -1,4 +1,5 @@
-//! Serves the stream on which one node asks the leader for leases.
+//! Serves the stream on which one node asks the leader for leases. A lease lets a node use an inode without
+//! asking. It belongs to the node's *session*, its registration in the cluster.
 //!
 //! Each stream has its own task. The node first sends a *hello*, in one or more parts, which lists the leases
 //! that it holds. If the lease manager accepts that, the stream becomes the session's *link*: the task passes
@@ -6,6 +7,9 @@
 //!
 //! The task ends if the node disconnects or breaks the protocol, if this node stops leading, or if the lease
 //! manager closes the link. The node keeps its leases in each case, and reports them again on a new stream.
+//! The leader forgets its waiting requests, and the node repeats them. So messages may get lost when a stream
+//! ends. The lease manager ignores the messages of an old link once it has accepted a new hello, so two tasks
+//! for one session cannot interfere.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +38,7 @@ pub type FromHolders = BoxStream<'static, Result<FromHolder, WireError>>;
 pub type ToHolders = ReceiverStream<Result<ToHolder, WireError>>;
 
 /// Starts the task for a stream of the node `caller`, and returns the orders for that node. Fails unless this
-/// node is a ready leader.
+/// node leads, and has applied all that earlier leaders committed.
 pub fn serve(
     leadership: &Arc<Leadership>,
     caller: NodeId,

@@ -15,7 +15,8 @@
 //!
 //! - Nothing here is replicated, so a new leader knows nothing. It counts silence from its election, and so
 //!   never overestimates it. Only [`Liveness::inherit`] starts timers earlier, from a moment that a majority
-//!   of the voters has reported.
+//!   of the voters has reported. No earlier leader has confirmed a keep-alive after that moment, because each
+//!   confirmation needs a majority too, and two majorities share a voter (`contacts.rs`).
 //! - A verdict is final. The session is *condemned* until this node has applied its suspension or its end,
 //!   and meanwhile the leader confirms none of its keep-alives. Otherwise the node would go on using leases
 //!   that the leader is about to give away.
@@ -280,7 +281,9 @@ impl Liveness {
 
     /// Returns the sessions that must be suspended or ended, and marks them as condemned. Later keep-alives
     /// do not change a verdict. `sessions` must list all open sessions. One that this leader has not seen
-    /// before gets the full time.
+    /// before gets the full time. A timer gives no verdict while its node may still use a lease. The same
+    /// lock covers the timers and the marks, so a concurrent keep-alive either restarts the timer first, or
+    /// finds the session condemned.
     #[must_use]
     pub fn verdicts(&self, sessions: &[JudgedSession]) -> BTreeMap<SessionId, SessionVerdict> {
         let now = self.clock.monotonic();

@@ -18,6 +18,11 @@
 //! - Silence can cost a node its vote, but never its membership: only an administrator knows whether it comes
 //!   back. Other modules do unregister two kinds of silent nodes: temporary ones, and those that never
 //!   complete their join.
+//!
+//! A node is *live* if its keep-alive, a report that it sends the leader each second, has arrived lately. It
+//! *follows* the leader if it acknowledges Raft's messages. The view may be out of date by the time of the
+//! change. That can stall the cluster until a node returns, but cannot lose a committed entry: Raft itself
+//! demands a majority of the old and of the new voters for each change.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

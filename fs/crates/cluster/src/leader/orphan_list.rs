@@ -1,5 +1,7 @@
 //! Lists the *orphans* for the leader: files that have lost their last name, and that it may free once no
-//! node has them open. `reaper.rs` takes them from here in pages.
+//! node has them open. `reaper.rs` takes them from here in pages. The list only names candidates: the reaper
+//! asks the nodes before it frees one, and the state machine frees only inodes that are still orphans. So an
+//! outdated entry does no harm.
 //!
 //! The replicated state has a table of all orphans. But a scan of it is slow, because it must pass the
 //! deleted rows of all files that were freed lately. So this list follows the events of `apply`, the state
@@ -9,7 +11,9 @@
 //! open, so it keeps the orphans that the node is likely to use. A user is named by its *session*, a node's
 //! registration in the cluster.
 //!
-//! - Each orphan is in the list, or a scan will reach it. So none stays for ever.
+//! - Each orphan is in the list, or a scan will reach it. The full list remembers the lowest orphan that it
+//!   has turned away, and the next scan begins there, even if the running one has passed it. So none stays
+//!   for ever.
 //! - Pages go round the list, so orphans that stay open do not hide the others.
 //! - If the users of an orphan are unknown, all sessions count as likely users.
 
@@ -197,7 +201,7 @@ impl Observer for OrphanList {
         for event in events {
             match event {
                 Event::Orphaned { ino, by } => self.set_users(*ino, vec![*by]),
-                // A snapshot has replaced the state, without an event for each orphan.
+                // A Raft snapshot has replaced the state, without an event for each orphan.
                 Event::Reset => self.reset(),
                 _ => {}
             }

@@ -19,6 +19,9 @@
 //!
 //! No group has a node twice. With the same nodes and sizes, a second run changes nothing. The parameters
 //! `replicas`, `wanted` and `copies` are all numbers of nodes in a group.
+//!
+//! Each group's change is valid by itself. So the leader may commit only some of the changes, or be replaced
+//! between two of them: the next run begins with the table as it is then.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -12,7 +12,12 @@
 //! - The exception is a node that has been silent for so long that the leader has *suspended* its session. It
 //!   may stay away for minutes. The reaper then keeps the orphans of which that session is a *likely user*:
 //!   it has removed them itself, or has last reported them as open. A new leader lacks that knowledge for
-//!   older orphans, and keeps them all (`orphan_list.rs`).
+//!   older orphans, and keeps them all (`orphan_list.rs`). This is a guess. If the silent node has another
+//!   orphan open, the reaper frees it, and the application loses that nameless file.
+//!
+//! The state machine skips each inode of `Op::Reap` that is no orphan any more. So a repeated proposal is
+//! harmless, and so is a file from `O_TMPFILE` that has got a name meanwhile. An orphan that is too large for
+//! one log entry stays an orphan, and a later page continues with it.
 //!
 //! The reaper has its own task, because it waits for other nodes. A new node can answer only after the
 //! leader's periodic work has added it to Raft, so that work must not wait for the reaper.

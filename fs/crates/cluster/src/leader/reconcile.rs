@@ -10,7 +10,12 @@
 //! - Each step does a bounded amount of work in one round, because all changes wait while a node applies an
 //!   entry.
 //! - A new leader decides nothing before it has applied all that earlier leaders committed. This task waits
-//!   for that after each election, and only then marks the leader as *ready* to serve keep-alives and leases.
+//!   for that after each election, and only then marks the leader as *ready* to serve keep-alives and leases
+//!   (permissions to use an inode without asking).
+//!
+//! A proposal whose answer was lost may still commit, beside that of the next round. That is harmless,
+//! because each op of a round either sets a value, removes something if it is still there, or tells the state
+//! machine to do the next part of a job whose position is in the state.
 //!
 //! The decisions themselves are in `membership.rs`, `placement.rs`, `join_timers.rs` and `temporary.rs`.
 
@@ -222,8 +227,9 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Frees the remaining file locks of nodes whose sessions have expired. One log entry can free only some
-    /// of them.
+    /// Frees the remaining file locks of nodes whose sessions have expired. A *session* is a node's
+    /// registration in the cluster, to which its locks and leases belong. One log entry can free only some of
+    /// the locks.
     async fn release_locks(&self) -> Result<(), RoundError> {
         for _ in 0..RELEASES_PER_ROUND {
             let Some(session) = self.meta.reader().expired_lock_holder()? else {

@@ -56,7 +56,9 @@ impl RenewalBan {
             term,
         };
 
-        // The sessions are read after the ban has begun, because a node can open one at any time.
+        // The sessions are read after the ban has begun, because a node can open one at any time. One that
+        // opens later needs no wait: only a confirmed keep-alive makes leases valid, and the ban prevents
+        // that.
         let sessions = meta.reader().sessions()?.into_iter();
         let sessions = sessions.filter(|session| ban.nodes.contains(&session.node));
         let wait = sessions.map(|session| leadership.liveness().until_invalid(session.id));

@@ -19,7 +19,8 @@
 //!
 //! The invariant: **a session that is not suspended yet gets no verdict while its node may still use a
 //! lease.** Each deadline is at least [`INVALID_AFTER`] after the last keep-alive that may have extended the
-//! leases.
+//! leases. That is 5 seconds from the arrival of the keep-alive. The node stops using its leases 4 seconds
+//! after it has sent that keep-alive, and the further second covers the drift of the two clocks.
 
 use bramble_base::timing::{
     BLOCKING_MAX, INVALID_AFTER, RECONNECT_TIME, SESSION_TIMEOUT, SILENT_RECALL_MAX, SUSPECT_AFTER,

@@ -15,6 +15,9 @@
 //!
 //! The invariants:
 //!
+//! - A verdict comes only after the node's leases have run out by its own clock. From the verdict until the
+//!   session resumes, the leader extends none of them. So the silent node uses no lease that another one
+//!   gets.
 //! - A bypass is in the log before the leader grants any of the session's leases. So the silent node's late
 //!   changes are refused.
 //! - A bypassed session resumes only with a complete record. The log names the leader that has the record,

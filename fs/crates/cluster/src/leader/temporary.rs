@@ -5,6 +5,12 @@
 //! continues the mount of that *original node*. A temporary node normally asks for its own removal. But if
 //! its machine loses power, the store is gone and it never returns. So the leader removes those that can be
 //! of no more use.
+//!
+//! The leader cannot be sure that a silent temporary node has ended. A mistake costs that machine its mount,
+//! but no change that an fsync has covered: a temporary node never votes, so no commit relies on its log. Nor
+//! can it use a lease (a permission to use an inode without asking) beside another node. The removal either
+//! passes its leases to the original node on the same machine, or first waits until they have run out
+//! (`renewal_ban.rs`).
 
 use std::time::Duration;
 

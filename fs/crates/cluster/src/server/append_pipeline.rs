@@ -10,7 +10,9 @@
 //! for their answers. `server/raft.rs` uses this for each stream.
 //!
 //! - Raft gets the requests in their order.
-//! - The leader gets the answers in the same order, and none after the first failure.
+//! - The leader gets the answers in the same order, and none after the first failure. Later sections may have
+//!   reached Raft by then. That is harmless: each request names the entry before its own, and Raft refuses it
+//!   unless the log has that entry.
 //! - The answers are Raft's own, so no entry is acknowledged earlier than without this module.
 
 use bramble_base::task;

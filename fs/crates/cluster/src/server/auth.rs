@@ -5,6 +5,11 @@
 //! checked against this node's list of removed ids, even on a connection that was open before the removal. A
 //! stream, such as that of log entries or of leases, is one call, and is checked only when it opens.
 //!
+//! The list may be out of date. It never contains a member, because ids are never reused, and an id that this
+//! node does not know yet is admitted: its node may have just joined. A removed node passes until this node
+//! has applied the removal, and the node has left Raft's membership. It cannot commit under its session (its
+//! registration for changing files) meanwhile, because the removal has ended that.
+//!
 //! [`MemberAuth`] is an interceptor in front of the services for Raft, metadata and chunks. The cluster
 //! service and the server for log entries and batches (`frame_callers.rs`) call it themselves.
 

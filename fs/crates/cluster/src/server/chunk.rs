@@ -3,6 +3,10 @@
 //!
 //! This file only checks sizes and the checksum of the transfer, and converts errors. [`ChunkReplicator`]
 //! does the work. `listen.rs` admits only members.
+//!
+//! Callers rely on these guarantees of the replicator. A chunk's name is never used for other bytes, so a
+//! caller may repeat a `put`: the store keeps a good copy, and replaces a damaged one. A node that reports a
+//! chunk in `has` promises to keep it for a while, because the caller may then drop its own copy.
 
 use std::sync::Arc;
 
@@ -93,7 +97,7 @@ impl Chunk for ChunkService {
         Ok(Response::new(GetChunkResponse { data, crc }))
     }
 
-    /// Returns those of the named chunks that this node has.
+    /// Returns those of the named chunks that this node has, as far as it knows without reading them.
     async fn has(&self, request: Request<HasChunksRequest>) -> Result<Response<HasChunksResponse>, Status> {
         let names = request.into_inner().names;
         if names.len() > NAMES_MAX {

@@ -86,8 +86,9 @@ pub struct ClusterService {
     node_report: NodeReportSource,
     /// The leader holds this while it commits a join, a rejoin, a removal or a change of `--data`. The last
     /// three check under it, so two of them cannot each take the data away from one of the last nodes that
-    /// keep it. A join does most of its checks before. Only the check of a spare card is under the lock, so
-    /// two cards cannot both replace the same node.
+    /// keep it. A join does its slow checks before. Under the lock, it checks again that its token, name and
+    /// address are still free, and whether it may do without data. So two machines cannot both replace the
+    /// same node.
     change_lock: tokio::sync::Mutex<()>,
 }
 

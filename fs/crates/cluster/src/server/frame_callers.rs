@@ -31,7 +31,8 @@ use crate::client::wire::{WireError, decode};
 use crate::frames::{self, FrameProtocol};
 
 /// Each other node needs one connection. But while this node's device hangs, the connections that callers
-/// have given up remain. Beyond this number, an old one is closed.
+/// have given up remain. Beyond this number, an old one is closed. That is safe even during a request: its
+/// caller treats the outcome as unknown, as after any broken connection.
 const CONNECTIONS_MAX: usize = 256;
 
 #[derive(Clone)]

@@ -6,6 +6,8 @@
 //! with the session and the node that the proposal names. A node may use and end only its own sessions, and
 //! open a session or hold an exclusive volume only for itself. Any member may propose without a session, as
 //! `SessionId::SYSTEM`.
+//!
+//! This is no defence against a hostile member: all nodes are trusted, and any of them can change every file.
 
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, SessionId, VolumeOp};

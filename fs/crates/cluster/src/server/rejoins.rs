@@ -13,6 +13,11 @@
 //!
 //! A removed id may rejoin only if the record has it, and the leader has not heard from the present node of
 //! that name. During an unfinished upgrade, the record is not used, because no machine can join then.
+//!
+//! The leader writes the record before it changes the nodes, so its death between the two steps is harmless.
+//! After the first step of a rejoin, the caller's id is still registered, and needs no record. In a join, the
+//! entry is gone before the new machine has an id, so the replaced store can never evict it. The leader
+//! commits one join or rejoin at a time.
 
 use std::collections::BTreeMap;
 

@@ -17,6 +17,10 @@
 //! - The token is checked first, but used up last, by the log entry that registers the node. So a refused
 //!   machine can try again with the same token.
 //! - An answer can get lost. A repeated join gets the same node, and a repeated rejoin gets another new id.
+//!
+//! A join takes up to three log entries: it records whether the name keeps data, erases the name's record of
+//! rejoins, and registers the node. If the leader dies before the last one, the token is still valid. The
+//! machine repeats its request, and the next leader skips the entries that are in the state already.
 
 use std::time::Duration;
 
