@@ -29,7 +29,8 @@ impl LatencyCounter {
         self.sum_us.fetch_add(time_us, Ordering::Relaxed);
     }
 
-    /// The counts so far.
+    /// The counts so far. They are read one after another, so a concurrent `add` may show in its bucket and
+    /// not in the sum, or the reverse. No count is lost: a later reading has both.
     #[must_use]
     pub fn read(&self) -> Latencies {
         Latencies {
@@ -39,7 +40,7 @@ impl LatencyCounter {
     }
 }
 
-/// The values of a [`LatencyCounter`] at one moment.
+/// One reading of a [`LatencyCounter`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Latencies {
     /// Each duration counts in exactly one bucket.

@@ -4,7 +4,9 @@
 //!
 //! It also decides which *segments*, the journal's files, are still needed. A segment is overwritten again
 //! and again, and gets a new, higher number each time, its *generation*. [`Log`] counts the entries that it
-//! keeps in each generation. All segments before the oldest generation with an entry can be reused.
+//! keeps in each generation. No segment before the oldest generation with an entry is needed. A crash can
+//! undo what this log shows, so the journal reuses such a segment only after its writer has also made that
+//! fact durable.
 //!
 //! An entry has a *body*, the serialised change, and can carry *payload*, the data of small writes. The
 //! users' files refer to that data by the entry's index, and may still do so when Raft *purges* the entry,
@@ -81,7 +83,8 @@ pub(super) struct Log {
     /// This log's entries below this index are committed. One committed entry with the term that it has here
     /// proves that for all entries before it, by Raft's log matching property.
     committed_end: u64,
-    /// Payload below this index is not needed.
+    /// Payload below this index is not needed. It is not stored, and is 0 after a start. That is safe,
+    /// because a lower value only retains more.
     low_watermark: u64,
     /// The entries in `entries` and `retained` that each generation contains.
     generations: BTreeMap<u64, GenerationEntries>,

@@ -2,7 +2,9 @@
 //! read and remove entries, and to save its vote.
 //!
 //! Most calls pass straight through. Raft's safety needs two things of them: `save_vote` returns only when
-//! the vote is durable, and the callback of `append` runs only when the entries are.
+//! the vote is durable, and the callback of `append` runs only when the entries are. The journal ensures
+//! both: it completes a call only after it has synced all that was queued until then. A purge of entries that
+//! the journal has returns before its sync, because a crash that undoes it only leaves a longer log.
 //!
 //! The unusual part is `entries_stream`, from which openraft feeds the state machine. All entries of that
 //! stream are in memory at once, and they can carry file data. So the stream has a blank placeholder for each

@@ -42,7 +42,7 @@ impl Drop for WaitTimer<'_> {
     }
 }
 
-/// The values of a [`Meter`] at one moment.
+/// The values of a [`Meter`]. They are read one after another, so a write in progress may count in only some.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MeterReading {
     pub(super) written_bytes: u64,

@@ -6,6 +6,12 @@
 //! *generation*, the number that tells its new frames from the old ones. A *slot* is the number in the file's
 //! name.
 //!
+//! This thread overwrites or deletes only *free* segments, so it destroys nothing that recovery needs. The
+//! writer frees a segment only after it has synced a *frame* (a group of records) which says so. `take_free`
+//! skips a segment that a reader still holds, and a deleted file stays open for its readers. Generations rise
+//! in the order of the log, because only this thread prepares segments, and the writer takes them in the same
+//! order.
+//!
 //! The thread does the first of these tasks that is due:
 //!
 //! 1. If fewer than `spare_segments` are prepared, it reuses a free segment, or else creates one.

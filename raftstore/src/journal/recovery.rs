@@ -319,7 +319,11 @@ fn newest_frame(files: &SegmentFiles, candidate: &Candidate) -> io::Result<Optio
     }
 }
 
-/// Returns the oldest generation that is needed. The last intact frame of the newest segment contains it.
+/// Returns the oldest generation that is needed, as the last intact frame of the newest segment names it.
+///
+/// A torn frame after that one may name a later generation. But the writer frees segments only after a
+/// frame's sync, so the older ones still exist. If this stops early at a damaged frame, the replay finds a
+/// later frame, and refuses the journal.
 fn oldest_generation(newest: &Segment) -> Result<u64, JournalError> {
     let mut oldest = newest.generation;
     let mut offset = FRAMES_OFFSET;
@@ -358,6 +362,9 @@ fn refuse_needed_bad_files(survey: &Survey, oldest: u64) -> Result<(), JournalEr
 /// the kernel's cache. A sync alone would not do, because the kernel treats the pages of a failed sync as
 /// clean. So this writes the frame again. If it is the first of its segment, the previous segment's seal may
 /// be missing or unsynced, too, and is also written again.
+///
+/// After a crash in here, the next start repeats these steps. The frame gets the bytes that it already has,
+/// and the replay accepts a missing seal as long as only one frame follows it.
 fn repair(files: &SegmentFiles, live: &[Arc<Segment>], replay: &Replay) -> io::Result<()> {
     let meter = &files.meter;
     let segment = &replay.end.segment;

@@ -4,9 +4,12 @@
 //! Normal recovery refuses a journal with a gap. This module instead tries every block of every *segment* (a
 //! file of the journal), and keeps each Raft entry of a *frame* (a group of records that was written at once)
 //! whose checksums are right. It skips a file without a valid header of this store, and it writes nothing.
+//! Files are reused, but the frames of an earlier use do not pass: the checksums depend on the *generation*,
+//! the number of the present use, which is in the file's header.
 //!
-//! It ignores the records of truncations and purges, and does not know what was committed. If an index occurs
-//! twice, the entry that was written later counts, because Raft has replaced the earlier one with it.
+//! It ignores the records with which Raft removes entries (truncations and purges), and does not know what
+//! was committed. Frames are numbered across all files. If an index occurs twice, the entry that was written
+//! later counts, because Raft has replaced the earlier one with it.
 
 use std::collections::BTreeMap;
 use std::io;

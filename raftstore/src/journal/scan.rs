@@ -3,11 +3,12 @@
 //!
 //! A *frame* is a group of records that was written at once, and begins at a multiple of 4 KiB. Files are
 //! reused, so they also contain old frames. Each use has a number, its *generation*, which is in each frame's
-//! header and in the seed of its checksums.
+//! header and in the seed of its checksums. So an old frame does not pass as one of the present generation.
 //!
 //! `frame_at` reads one frame and verifies all of it. `find_header` and `find_later` try each block, and
-//! verify only headers. Recovery uses them behind a bad frame: the header of a later frame proves that the
-//! bad one had been synced, and so is damaged and not merely torn by a crash.
+//! verify only headers. Recovery uses them to search the blocks after a bad frame. The journal writes a frame
+//! only after it has synced the previous one. So the header of a later frame proves that the bad one is
+//! damaged, and not merely torn by a crash.
 
 use std::io;
 

@@ -209,7 +209,9 @@ impl SegmentFiles {
         Ok(file)
     }
 
-    /// Starts a new generation of a file: writes and syncs its header.
+    /// Starts a new generation of a file: writes and syncs its header. The caller passes a new file, or one
+    /// whose frames nobody needs any more. So a crash that tears the header loses nothing, and recovery
+    /// deletes that file.
     pub(super) fn begin(
         &self,
         file: Arc<dyn DiskFile>,

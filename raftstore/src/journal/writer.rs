@@ -15,10 +15,12 @@
 //!
 //! - A frame is written only after the previous one is durable. So only the last one can be torn.
 //! - A seal is written after the new segment's first frame is durable, and before that frame is acknowledged.
-//!   So recovery notices a lost segment with acknowledged records, and a power cut never looks like one.
+//!   So if a segment with acknowledged records is lost, its predecessor's seal shows that. And no power cut
+//!   leaves a seal whose successor has no frame.
 //! - Each frame names the oldest generation that is still needed. Older segments become free only after that
 //!   frame's sync.
-//! - A failed write or sync is never repeated. It *poisons* the journal: all waiting and later changes fail.
+//! - A failed write or sync is never repeated, because the kernel may have dropped the pages, and would then
+//!   report success. The failure *poisons* the journal: all waiting and later changes fail.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -169,7 +171,8 @@ impl Writer {
             shared.work.wait(&mut core);
         }
 
-        // If not even the first record fits into the current segment, the frame begins a new one.
+        // If not even the first record fits into the current segment, the frame begins a new one. The record
+        // fits there, because `Journal::append` refuses an entry that is too large for an empty segment.
         let mut bytes_left = self.tail.segment.frames_end() - self.tail.offset;
         let mut next = None;
         if first_record_bytes(&core.queue)

@@ -110,6 +110,7 @@ impl OldValues {
         }
 
         if inner.bytes > self.bytes_max {
+            // A snapshot that opens later has at least this batch's version, and needs none of these values.
             inner.expired = Some(newest);
             inner.changes.clear();
             inner.bytes = 0;

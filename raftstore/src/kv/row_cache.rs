@@ -113,6 +113,7 @@ impl Engine for RowCache {
         let written = self.engine.write(batch);
         let mut writes = self.writes.write();
         *writes += 1;
+        // After an error, the keys stay out of the cache, so readers get whatever the engine has.
         if written.is_ok() {
             for (key, value) in changed {
                 self.rows.insert(key, value);

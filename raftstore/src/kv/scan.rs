@@ -49,7 +49,7 @@ impl<R: Read + ?Sized> PagedScan<R> {
             .collect();
         self.page = page?;
 
-        // Only a full page can have more pairs behind it.
+        // Only a full page can have more pairs after it.
         if self.page.len() == self.page_pairs {
             self.rest = self
                 .page

@@ -5,7 +5,9 @@
 //! Bramble uses only the tree, without fjall's own journal. That journal would write each change a second
 //! time. It is also synced at each flush, and blocks writes during that sync. Bramble does not need it:
 //! flushed changes are in tables, and after a crash the state machine applies the rest again from Raft's log.
-//! A flush starts between two batches, so a power cut never leaves half a batch.
+//! A flush starts between two batches, so a power cut never leaves half a batch. And the state machine writes
+//! the index of the last applied log entry in the same batch as the changes, so the tables also say where it
+//! must continue.
 //!
 //! This file configures the tree, and connects these parts:
 //!

@@ -73,6 +73,8 @@ impl TreeParts {
     }
 
     /// The value of `key` after all changes below `seqno`. The newest change counts, and may be a deletion.
+    /// The search goes from new to old (the active memtable, the sealed one, the tables), so the first change
+    /// that it finds is the newest.
     pub(super) fn get(&self, key: &[u8], seqno: SeqNo) -> Result<Option<Bytes>, KvError> {
         let mut memtables = std::iter::once(&self.active).chain(&self.sealed);
         let newest = match memtables.find_map(|memtable| memtable.get(key, seqno)) {

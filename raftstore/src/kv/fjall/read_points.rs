@@ -137,8 +137,8 @@ impl ReadPoints {
         let parts = Arc::clone(&newest.0.parts);
         if batches.is_only_read_point && Arc::get_mut(&mut newest.0).is_some() {
             // No reader can see the last batch's number, so use it again. It is one below that of the read
-            // point, which sees only lower numbers. `newest` stays locked, so that no new reader sees a part
-            // of this batch.
+            // point, which sees only lower numbers. Readers get a read point only through `newest`, which
+            // stays locked, so that no new reader sees a part of this batch.
             insert_batch(&parts.active, batch, seqno - 1);
         } else {
             // No read point sees the new number yet, so readers can go on during the insertion.
@@ -197,6 +197,8 @@ impl ReadPoints {
                 .store(self.active_bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
         }
 
+        // This gives the next batch a new number. So it also never shares one with a batch of a sealed
+        // memtable.
         batches.is_only_read_point = false;
         *self.newest.lock() = ReadPoint::new(old.0.seqno, Arc::new(parts));
 

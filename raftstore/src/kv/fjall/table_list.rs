@@ -16,7 +16,9 @@ use crate::kv::{KvError, io_error};
 /// Must run before the tree opens, because the tree deletes each table that is not in the list.
 pub(super) fn verify(dir: &Path) -> Result<(), KvError> {
     let current = match std::fs::read(dir.join(CURRENT_VERSION_FILE)) {
-        // A new tree has no list yet.
+        // A new tree has no list yet. An old tree that has lost this file passes too, but cannot pose as an
+        // empty store: `store_dir.rs` then misses the row that it has written into each engine, and reports
+        // damage.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         current => current.map_err(|error| io_error(&error))?,
     };

@@ -1,10 +1,10 @@
 //! Adoption: turns a large existing directory into a project, in many log entries and while applications
 //! change it.
 //!
-//! A *project* is a directory tree whose use is counted, as a volume or a quota needs it. Each inode stores
-//! the number of its project, so all inodes below the directory must be *assigned*: they get the number, and
-//! the project is charged for them. One log entry may do that for only 512 names. The *walk* below the
-//! directory therefore takes many.
+//! A *project* is a directory tree whose use is counted, as a volume or a quota needs it. No rename may cross
+//! its *border*, into it or out of it. Each inode stores the number of its project, so all inodes below the
+//! directory must be *assigned*: they get the number, and the project is charged for them. One log entry may
+//! do that for only 512 names. The *walk* below the directory therefore takes many.
 //!
 //! [`begin`] creates the project, and assigns its top directory. [`Table::UnreadDirectory`] lists the
 //! assigned directories whose children are not all assigned, each with the position in its listing (the
@@ -14,9 +14,13 @@
 //! walk's position first, so it also marks the project as being adopted. The volume or the limits come only
 //! afterwards, so no snapshot or quota meets half a project.
 //!
+//! All progress is replicated state, so any node can propose the next step after an interruption. Two nodes
+//! may do so at once: each [`proceed`] continues from the stored position, and [`end`] refuses while a
+//! directory is unread.
+//!
 //! # Invariants
-//! - An inode that gets a name in an assigned directory is assigned at once. So no rename can take an inode
-//!   to a place that the walk has passed.
+//! - An inode that gets a name in an assigned directory is assigned at once. So the walk misses no inode that
+//!   a rename moves into a directory which the walk has already read.
 //! - Renames cannot cross the project's border from the first log entry on, because `enclosing_project` finds
 //!   the project of an unassigned directory through its parents. So no later log entry changes whether a
 //!   rename succeeds, and the walk needs no leases.

@@ -1,8 +1,10 @@
 //! Applies `Op::SetAttr`: chmod, chown, truncate and utimensat.
 //!
-//! The proposing node has checked the permissions. If the operation is refused halfway, the caller rolls all
-//! its changes back. A truncation can free more extents than one log entry may. It then answers `Partial`
-//! before it sets any other requested attribute, and the node proposes the same operation again.
+//! The proposing node has checked the permissions. If the operation is refused halfway, `apply` rolls all its
+//! changes back. A truncation can free more extents than one log entry may. It then answers `Partial` before
+//! it sets any other requested attribute, and the node proposes the same operation again. That is safe,
+//! because the requested size is absolute and the truncation works backwards from the end: each log entry
+//! leaves a valid, shorter file, from which the next one continues.
 
 use crate::clock::Timestamp;
 use crate::meta::types::*;

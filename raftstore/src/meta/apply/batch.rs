@@ -1,13 +1,19 @@
 //! Applies a batch: many changes of one node in one log entry.
 //!
-//! The node has made these changes in memory under leases, and has acknowledged them to its applications. So
-//! they run in their order, each with the time at which the node made it, and quotas do not refuse them. Each
-//! item is atomic, but the batch is not: a refused item is rolled back and listed in the answer, and the next
-//! ones still run.
+//! The node has made these changes in memory under leases, and has acknowledged them to its applications. Its
+//! leases keep other nodes from making the changes invalid meanwhile. They run in their order, each with the
+//! time at which the node made it, and quotas do not refuse them. Each item is atomic, but the batch is not:
+//! a refused item is rolled back and listed in the answer, and the next ones still run.
 //!
 //! The work of a log entry is limited. If an item does not fit, or is done only in part, the batch ends
 //! there, because later items may depend on it. The node proposes that item and all later ones again. The
-//! first item always starts, and is never passed on as a whole: it is done, done in part, or refused.
+//! first item always starts, and is never passed on as a whole: it is done, done in part, or refused. So each
+//! log entry makes progress.
+//!
+//! An item that did not fit has left no change, so it can run again. Only a truncation and a *flush* (the
+//! result of a node's writes to one file) can be done in part. Both set absolute values, so a repeat gives
+//! the finished part the same size and bytes again, and then goes further. If the log has a whole proposal
+//! twice, the repeat does not get here: `sessions::admit` gives it the stored answer.
 
 use crate::kv::KvError;
 use crate::meta::txn::Cost;
@@ -24,9 +30,8 @@ const BEGIN_COST_MAX: Cost = Cost {
     bytes: 4 << 20,
 };
 
-/// Applies the items in order. Refused items are listed in the answer, and the others are still done. Once
-/// the log entry is full, the next item is listed with [`MetaError::EntryFull`]. The node must propose that
-/// one and all later ones again.
+/// Applies the items in order. The answer lists the first item that the node must propose again with
+/// [`MetaError::EntryFull`]. The outer error is a failure of this node's key-value engine.
 pub(super) fn apply(
     txn: &mut Txn<'_>,
     context: Context,

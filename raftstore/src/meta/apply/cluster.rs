@@ -6,8 +6,10 @@
 //! The *feature level* says which rules of `apply` all nodes support (`levels.rs`).
 //!
 //! A node's id is never reused, and its name is unique. A machine joins with a *token*, a secret that works
-//! once. Under a known name, it replaces the earlier node, which loses its session. If an operation is
-//! refused halfway, the caller rolls all its changes back.
+//! once. Under a known name, it replaces the earlier node, which loses its session. `apply` then refuses the
+//! proposals of that session. Before the leader proposes a replacement, it checks that the other voters have
+//! a majority, and that the old node's leases have run out. If an operation is refused halfway, `apply` rolls
+//! all its changes back, so a refused join keeps its token.
 
 use crate::meta::history::{NEEDLESS_ROWS_SCAN, RESERVATIONS_SCAN, RowScanKind};
 use crate::meta::keys::{self, Counter};
@@ -140,6 +142,10 @@ pub(super) fn expire_token(step: &mut Step<'_, '_>, hash: &[u8; 32]) -> Result<R
 
 /// Raises the feature level. For each level that the cluster passes, this also converts the existing rows to
 /// that level's rules, or begins the background work that does so.
+///
+/// The leader proposes only a level that every node supports, and `apply` does not check that. The level
+/// never falls, and it changes in the same log entry as the rows. So each conversion begins exactly once,
+/// even if the operation is repeated.
 pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<Reply, Fail> {
     let old = tables::feature_level(step.txn)?;
     if old < ENTRY_LIMITS_LEVEL && level >= ENTRY_LIMITS_LEVEL {

@@ -1,9 +1,11 @@
 //! Clones and restores: copies a snapshot in many log entries, into a directory tree that has no name yet.
 //!
-//! The copy gets new inodes and names, and its extents refer to the same chunks as the snapshot's. A volume
-//! can have far more rows than one log entry may write. So the node that runs the command proposes [`begin`],
-//! and then [`proceed`] until it is done. The snapshot does not change meanwhile. One last operation takes
-//! the tree (`take_copy`) and gives it a name, so no application sees half a copy.
+//! The copy gets new inodes and names, and its extents refer to the same chunks as the snapshot's. Chunks
+//! never change, and `put_extent` counts each new reference, so the copy keeps its bytes after the snapshot
+//! has gone. A volume can have far more rows than one log entry may write. So the node that runs the command
+//! proposes [`begin`], and then [`proceed`] until it is done. The snapshot shows the same files throughout,
+//! and `apply` refuses to remove it while a copy reads it. One last operation takes the tree (`take_copy`)
+//! and gives it a name, so no application sees half a copy.
 //!
 //! The new inodes belong to a new *project*: a directory tree whose use is counted. Each one whose extended
 //! attributes, extents or names are not all copied has a [`CopyTask`] row with its progress. New inodes get
@@ -14,7 +16,8 @@
 //! for the budget, too.
 //!
 //! After each log entry, the copy is a valid tree with exact counts. So [`discard`] can remove it like any
-//! other.
+//! other. If the node that makes the copy loses its session, as after a crash, any node proposes that
+//! removal.
 
 use std::ops::Bound;
 

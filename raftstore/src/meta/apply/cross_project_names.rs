@@ -1,10 +1,10 @@
 //! Keeps a list of the hard links from one project to files of other projects.
 //!
 //! A *project* is a directory tree whose use is counted, such as a volume, and each inode belongs to one. A
-//! new hard link cannot cross a project's border. But one can date from before the directory had completely
-//! become a project. They matter for snapshots: `apply` saves the old rows of a file only for the snapshots
-//! of its own project. So while a project has a name for another project's file, its snapshots must be full
-//! copies.
+//! new hard link cannot cross a project's border. But a link can date from before the directory had
+//! completely become a project. Such links matter for snapshots: `apply` saves the old rows of a file only
+//! for the snapshots of its own project. So while a project has a name for another project's file, its
+//! snapshots must be full copies.
 //!
 //! [`Table::CrossProjectFiles`] has a row for each such name. The operations on names add and delete these
 //! rows, so the project gets cheap snapshots again when its last such name goes.
@@ -12,7 +12,12 @@
 //! The rest of this file serves upgrades. At feature level 6, the table had only one row for a whole project
 //! (its *project mark*), which outlasted the names. When the cluster reaches a level that needs more, the
 //! leader reads all names in the background (a *row scan*). That scan also sets a mark in each file of a
-//! project that has a name outside, so that the snapshots of the files outside of volumes get its old rows.
+//! project that has a name outside, so that the snapshots of the files outside of volumes get that file's old
+//! rows.
+//!
+//! Applications may change names during the scan. The operations keep the list from
+//! [`CROSS_PROJECT_NAMES_LEVEL`] on, wherever the scan is, and a name that both list gets the same row twice.
+//! The project marks go only at the scan's end, so no project seems free of such names too early.
 
 use crate::kv::Pair;
 use crate::meta::history::{self, RowScanKind};

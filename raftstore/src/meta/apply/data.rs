@@ -2,12 +2,13 @@
 //!
 //! No file data passes through here. The bytes are already durable, in a chunk or in the log entry itself
 //! (its *payload*), and an operation only makes the file's extents refer to them (`extents.rs`). So
-//! copy_file_range shares chunks, and fallocate adds extents of zeros that have no chunk. Most writes do not
-//! reach the log in this form: their node collects them in memory, and commits them as a flush (`flush.rs`).
+//! copy_file_range shares chunks, and fallocate adds extents of zeros that have no chunk. Sharing is safe,
+//! because chunks never change, and each stays while any file refers to it. Most writes do not reach the log
+//! in this form: their node collects them in memory, and commits them as a flush (`flush.rs`).
 //!
-//! One log entry may change only a limited number of extents. Beyond that, fallocate answers how far it came,
-//! copy_file_range copies less than was asked, and a write is refused. The caller rolls back all changes of a
-//! refused operation.
+//! One log entry may change only a limited number of extents. Beyond that, fallocate answers how far it came
+//! (its node then proposes the rest), copy_file_range copies less than was asked, and a write is refused.
+//! `apply` rolls back all changes of a refused operation.
 
 use crate::meta::types::*;
 use crate::meta::{Data, Fallocate, MetaError, Refusal, Reply, WriteAt, tables};
@@ -80,6 +81,8 @@ fn source_of(step: &Step<'_, '_>, data: Data) -> Result<(Source, u64), Fail> {
             if offset.checked_add(len).is_none_or(|end| end > CHUNK_BYTES_MAX) {
                 return Err(malformed("a write's bytes lie outside of any chunk"));
             }
+            // Refuses a chunk that its writer has given up, or whose writer's session has ended. Nodes may
+            // have deleted such a chunk.
             sessions::check_chunk(step.txn, id)?;
             Ok((Source::Chunk { id, offset }, u64::from(len)))
         }

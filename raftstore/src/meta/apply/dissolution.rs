@@ -8,11 +8,13 @@
 //! 1. The first entry gives the project the kind `Dissolving`. From then on, `border_of` treats its inodes as
 //!    plain ones, and nothing is counted for it.
 //! 2. A background pass over the table of inodes (a *row scan*) clears the number. Unlike a walk of the tree,
-//!    this also finds open files without a name, and files that were moved out meanwhile.
+//!    this also finds open files without a name, and files that were moved out meanwhile. One pass is enough,
+//!    because a new inode gets its number from `border_of`, and so never that of a dissolving project.
 //! 3. The last entries delete the project's remaining rows, and then its record.
 //!
 //! An adoption does the opposite, and turns a directory into a project. The two exclude each other, so no
-//! adoption meets an inode of a dissolving project.
+//! adoption meets an inode of a dissolving project. All progress is replicated state, so after an
+//! interruption the next [`dissolve`] continues it.
 
 use crate::kv::Pair;
 use crate::meta::history::RowScanKind;

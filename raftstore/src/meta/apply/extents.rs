@@ -2,7 +2,8 @@
 //!
 //! An extent maps a range of the file to a range of a chunk, or to allocated zeros. Chunks are immutable, so
 //! an overwrite cuts its range out of the old extents, keeps what is left of them, and inserts a new one.
-//! Neighbours that continue in the same chunk are joined.
+//! Neighbours that continue in the same chunk are joined. The key of an extent's row is its file and its
+//! *end*, so one forward scan finds all extents that intersect a range.
 //!
 //! A file can have millions of extents, and a node applies nothing else during a log entry. So each operation
 //! has a *budget* of extents. The functions here stop when it is used up, and return how far they came. A

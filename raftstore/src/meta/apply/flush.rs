@@ -9,7 +9,7 @@
 //! One log entry may change only a limited number of extents. A flush that needs more stops, and answers
 //! `Partial`. The file then has a length up to which its bytes are valid, and the node proposes the same
 //! flush again. That is safe, because a flush sets absolute values: the part that is done gets the same bytes
-//! again.
+//! again. The node keeps its lease until then, so the repeat overwrites no change of another node.
 
 use crate::meta::types::*;
 use crate::meta::{FLUSH_PIECES_MAX, FileState, Piece, PieceData, Reply};
@@ -64,7 +64,9 @@ pub(super) fn flush(
 
 /// Ends a flush that would change too many extents at once. The node proposes the same flush again, which
 /// then comes further: the old extents that this entry has freed cost nothing again, and each piece that it
-/// has written is only one extent. `size` is the length up to which the bytes are valid now.
+/// has written is only one extent. A node puts at most `PROPOSED_PIECES_MAX` pieces into a flush, which is
+/// half of the limit, so the other half is left for new work. `size` is the length up to which the bytes are
+/// valid now.
 fn flushed_partly(
     step: &mut Step<'_, '_>,
     ino: Ino,
@@ -114,6 +116,8 @@ fn source_of(step: &Step<'_, '_>, piece: &Piece) -> Result<Source, Fail> {
             (payload, offset, step.context.payload_len)
         }
         PieceData::Chunk { id, offset } => {
+            // Refuses a chunk that its writer has given up, or whose writer's session has ended. Nodes may
+            // have deleted such a chunk.
             sessions::check_chunk(step.txn, id)?;
             (id, offset, u64::from(CHUNK_BYTES_MAX))
         }

@@ -1,11 +1,14 @@
 //! Applies the operations with which a machine joins the cluster.
 //!
-//! A join uses up a token and registers the node before the machine has stored its certificate. So `Begin`
-//! also records a pending join, by which the cluster recognises a repeated request. `Finish` deletes that
-//! record. If the machine never came up, it also removes the node. `ShortenToken` stores how long a token is
-//! still valid, so that a new leader continues the countdown.
+//! A join uses up a *token*, a secret that admits one machine, and registers the node before the machine has
+//! stored its certificate. So `Begin` also records a pending join, with a hash of the request. If the machine
+//! misses the answer and asks again, the leader recognises the request by that hash, and answers with the
+//! same node. `Finish` deletes that record. If the machine never came up, it also removes the node.
+//! `ShortenToken` stores how long a token is still valid, so that a new leader continues the countdown.
 //!
-//! `Finish` and `ShortenToken` change nothing if they are applied again.
+//! The leader proposes these operations outside of any session, so the log may have one twice. A second
+//! `Begin` is refused, because its token is gone. A second `Finish` finds no pending join, so a late timeout
+//! cannot remove a node that has finished. `ShortenToken` only ever lowers the time of an existing token.
 
 use crate::meta::{JoinOp, PendingJoin, Reply, keys, tables, value};
 

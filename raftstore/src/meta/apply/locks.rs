@@ -1,11 +1,13 @@
 //! Applies fcntl and flock locks, with the rules of POSIX.
 //!
-//! Locks are rows of the replicated state, so they outlive a change of the leader. They end with their
-//! session. `apply` never waits: a request that conflicts gets `Reply::Blocked`, and its node tries again
-//! after `Event::LockFreed`.
+//! Locks are rows of the replicated state, so they outlive a change of the leader. All nodes apply the
+//! requests in the order of the log, so of two that conflict, the same one wins everywhere. Locks end with
+//! their *session*, the connection of their node to the cluster. `apply` never waits: a request that
+//! conflicts gets `Reply::Blocked`, and its node tries again after `Event::LockFreed`.
 //!
 //! A *lock owner* is a process or an open file description. Its locks never conflict with each other: a new
-//! lock replaces its older ones on the same bytes.
+//! lock replaces its older ones on the same bytes. Locks of two owners conflict if they overlap, one is
+//! exclusive, and both come from fcntl or both from flock. Ranges include their `end`.
 //!
 //! # Invariants
 //! - The locks of one lock owner never overlap, and adjacent ones of the same type are joined.
@@ -26,7 +28,8 @@ pub(super) fn lock(step: &mut Step<'_, '_>, ino: Ino, lock: Lock) -> Result<Repl
     let held = step.txn.file_locks(ino)?;
     if let Some(blocker) = held.blocker(&lock) {
         // flock(2) releases the old lock before it waits for the new one. Otherwise two holders of shared
-        // locks that both want an exclusive one would block each other.
+        // locks that both want an exclusive one would block each other. `Blocked` is an answer and not a
+        // refusal, so `apply` does not roll this release back.
         if lock.owner.kind == LockKind::Flock {
             let freed = step.take_from(ino, lock.owner, lock.start, lock.end)?;
             if !freed.is_empty() {

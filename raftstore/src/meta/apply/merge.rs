@@ -4,14 +4,19 @@
 //! Two background tasks propose this. The *merger* copies small writes from the log into chunks, and the
 //! *cleaner* copies the used bytes out of chunks that are mostly garbage. Both work without leases, so
 //! applications can overwrite a range between the copy and this operation. So each operation lists the
-//! extents that were copied (`expected`), and only the parts that still refer to the same place move. Chunks
-//! are immutable, so the same place means the same bytes. Skipping a part is always safe: it keeps its old
-//! chunk.
+//! extents that were copied (`expected`), and only the parts that still refer to the same offset in the same
+//! chunk move. Chunks are immutable, so these parts still have the copied bytes. Skipping a part is always
+//! safe: it keeps its old chunk. A repeated operation skips the parts that have moved, because they no longer
+//! match.
 //!
-//! A snapshot shows its volume's present rows, and usually `apply` saves the old version for it before one
-//! changes. A move saves none, or each snapshot would keep the old chunk. It rewrites the row in place, for
-//! all snapshots that show it. A snapshot may show an extent together with older versions of its neighbours,
-//! and new rows for its parts might collide with those. So such an extent moves only as a whole.
+//! The task stores the new chunk before it proposes the move. `sessions::check_chunk` refuses a move that
+//! comes so late that nodes may have deleted that chunk as unused.
+//!
+//! A snapshot shows its volume's present rows, and usually `apply` saves the old version of a row for the
+//! snapshot before the row changes. A move saves none, or each snapshot would keep the old chunk. It rewrites
+//! the row in place, for all snapshots that show it. A snapshot may show an extent together with older
+//! versions of its neighbours, and new rows for its parts might collide with those. So such an extent moves
+//! only as a whole.
 
 use crate::meta::tables::ExtentValue;
 use crate::meta::types::*;

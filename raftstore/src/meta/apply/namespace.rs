@@ -1,13 +1,14 @@
 //! Applies create, link, unlink and rmdir, and has the helpers with which all operations change directory
 //! entries.
 //!
-//! An entry has two rows: one by name, for lookups, and one by *cookie*, its position for readdir. An inode
-//! that loses its last name becomes an *orphan*. It keeps its data until the leader finds that no node has it
-//! open (`reap.rs`).
+//! A directory entry has two rows: one by name, for lookups, and one by *cookie*, its position for readdir.
+//! An inode that loses its last name becomes an *orphan*. It keeps its data until the leader finds that no
+//! node has it open (`reap.rs`).
 //!
 //! An operation usually runs twice. A node first runs it *ahead of the log* (`speculative`), under leases and
-//! on its own uncommitted changes, and acknowledges it. Every node then runs it from the log. If it fails at
-//! any point, the caller rolls back all rows that it has written.
+//! on its own uncommitted changes, and acknowledges it. Every node then runs it from the log. The results
+//! agree, because the node keeps its leases until then, so no other node changes what the operation has
+//! checked. If an operation fails at any point, `apply` rolls back all rows that it has written.
 //!
 //! A *project* is a directory tree whose use is counted, such as a volume. A new inode gets the project of
 //! its directory, each name is charged to that project, and a hard link cannot cross its border
@@ -67,7 +68,7 @@ impl Step<'_, '_> {
         };
 
         let next = tables::counter(self.txn, Counter::NextIno)?.unwrap_or(FIRST_INO);
-        // Ahead of the log, this node's state may not have the entry with the reservation yet.
+        // Ahead of the log, this node's state may not include the log entry that has reserved the number yet.
         if ino < FIRST_INO || (ino >= next && !self.context.speculative) {
             return Err(malformed("an inode's number was never reserved"));
         }

@@ -76,8 +76,10 @@ impl Projects {
         pending.row_bytes += bytes;
     }
 
-    /// Writes the collected changes. With `enforces_limits`, refuses changes after which a project exceeds
-    /// its limits.
+    /// Writes the collected changes. With `enforces_limits`, refuses changes that raise a project's use to
+    /// above its limits, where 0 means no limit. `apply` then rolls the whole operation back. The flag is off
+    /// for changes that a node has already checked and acknowledged to an application, because a refusal
+    /// would lose them.
     pub(super) fn finish(mut self, txn: &mut Txn<'_>, enforces_limits: bool) -> Result<(), Fail> {
         for id in self.0.keys().copied().collect::<Vec<_>>() {
             let (pending, project) = self.load(txn, id)?;

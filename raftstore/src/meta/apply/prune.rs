@@ -1,13 +1,15 @@
 //! Removes whole directory trees in the background: removed volumes, replaced trees and dropped copies.
 //!
 //! A tree can be far too large for one log entry. So its removal only takes the name of the top directory,
-//! and lists that directory as *doomed*. The tree is a *project*: each inode stores its number, and one
-//! record has its state. That record now makes all its directories read-only, so no application adds a name
-//! meanwhile. The leader then proposes [`prune`] until the list is empty. Each log entry unlinks a limited
-//! number of names, and dooms the subdirectories that it finds. A file that loses its last name is freed like
-//! any other, once no node has it open.
+//! and lists that directory as *doomed*. The tree is a *project*: each of its inodes stores the project's
+//! number, and one record has the project's state. That record now makes all its directories read-only, so no
+//! application adds a name meanwhile. The leader then proposes [`prune`] until the list is empty. Each log
+//! entry unlinks a limited number of names, and dooms the subdirectories that it finds. A file that loses its
+//! last name is freed like any other, once no node has it open.
 //!
-//! The list and the position in it are replicated state, so a new leader continues the work.
+//! The list and the position in it are replicated state, so a new leader continues the work. The operation
+//! names no directory, so a repeat only takes the next step. A directory leaves the list only when it is
+//! empty, and all its subdirectories have been listed by then, so no part of the tree is forgotten.
 
 use crate::meta::levels::*;
 use crate::meta::types::*;

@@ -1,13 +1,14 @@
 //! Creates projects, and sets the quotas of directories.
 //!
-//! A *project* is a directory tree whose use is counted, as in XFS. Each of its inodes stores its number. A
-//! quota is a project with limits, and a volume is a project with a name. Volumes and quotas cannot be
-//! nested. `projects.rs` does the counting, and enforces the limits.
+//! A *project* is a directory tree whose use is counted, as in XFS. Each of its inodes stores the project's
+//! number. A quota is a project with limits, and a volume is a project with a name. An inode has only one
+//! such number, so volumes and quotas cannot be nested. `projects.rs` does the counting, and enforces the
+//! limits.
 //!
 //! An existing directory becomes a project in this one log entry if it is small. Otherwise the answer is
-//! `TooLarge`, and the caller rolls the operation back. The proposer then converts the directory in many
-//! entries (an *adoption*, `adoption.rs`), and repeats its operation, which now finds a project and only sets
-//! its limits.
+//! `TooLarge`, and `apply` rolls the operation back, so no inode keeps the number. The proposer then converts
+//! the directory in many entries (an *adoption*, `adoption.rs`), and repeats its operation, which now finds a
+//! project and only sets its limits.
 
 use crate::meta::history::OUTSIDE_NUMBERS;
 use crate::meta::keys::Counter;

@@ -1,9 +1,10 @@
 //! Frees orphans: inodes that have lost their last name.
 //!
 //! An unlinked file must stay while any node has it open, and the replicated state does not know open files.
-//! So the leader asks the nodes, and proposes `Op::Reap` for the orphans that none has open. This deletes
-//! their extents, extended attributes, locks and finally the inode. Chunks that lose their last reference
-//! become garbage.
+//! So the leader asks the nodes, and proposes `Op::Reap` for the orphans that none has open. A node opens no
+//! orphan that it has called unused, so its answer stays true until the operation commits. The operation
+//! deletes their extents, extended attributes, locks and finally the inode. Chunks that lose their last
+//! reference become garbage.
 //!
 //! One log entry has a *budget* of rows, so a large file takes several. In between, it stays an orphan with a
 //! part of its bytes. No application may use it then. So `reap` takes away its right to get a name, and marks
@@ -27,6 +28,8 @@ pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fai
         if !step.has_budget() {
             break;
         }
+        // The leader's list may be stale: an earlier log entry may have freed the inode, or given a file from
+        // O_TMPFILE its name. So a late or repeated operation frees only what is still an orphan.
         if !tables::is_orphan(step.txn, *ino)? {
             continue;
         }
@@ -42,8 +45,8 @@ pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fai
             step.txn.delete(keys::orphan(*ino).into());
             step.remove_inode(*ino)?;
         } else if step.context.level >= PARTLY_FREED_LEVEL {
-            // A node that was silent may still have the file open. With this mark, its application gets
-            // ESTALE, and not zeros in place of the freed bytes.
+            // The leader does not wait for a node that has long been silent, which may still have the file
+            // open. With this mark, its application gets ESTALE, and not zeros in place of the freed bytes.
             step.edit(*ino)?.next_cookie = PARTLY_FREED_COOKIE;
         }
     }
