@@ -1,6 +1,9 @@
 //! The types with which Bramble instantiates openraft, and short names for the types that follow from them. A
 //! log entry carries a [`Proposal`], a change of the filesystem's metadata, and applying it gives an
 //! [`Answer`].
+//!
+//! `leader_id_std` selects the rule of standard Raft: a node votes for one candidate in each term, so a term
+//! has at most one leader.
 
 use openraft::impls::leader_id_std::LeaderId;
 use serde::{Deserialize, Serialize};

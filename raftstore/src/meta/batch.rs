@@ -5,6 +5,11 @@
 //! ([`Op::Flush`]) is the item of a batch that stands for any number of writes to one file: it has the
 //! written ranges as [`Piece`]s, and the resulting attributes as a [`FileState`].
 //!
+//! The work of one log entry is limited, so `apply` can end a batch early, even within a flush. The node then
+//! proposes the unfinished item and all later ones again. That is safe for a half-done flush, because it has
+//! absolute offsets and attributes: the part that is done gets the same bytes again. The lease keeps other
+//! nodes from writing the file in between.
+//!
 //! The log stores these types, so the order of their fields and variants must not change.
 
 use serde::{Deserialize, Serialize};
@@ -18,8 +23,8 @@ pub const BATCH_ITEMS_MAX: usize = 4096;
 /// Most pieces that `apply` accepts in an [`Op::Flush`].
 pub const FLUSH_PIECES_MAX: usize = 4096;
 /// Most pieces that a node puts into one [`Op::Flush`]. If a flush needs a second log entry, each piece that
-/// is done already costs one extent of that entry's budget again. With as many pieces as the budget has
-/// extents, the last one might never get further.
+/// is done already counts again as one of the extents that an entry may change (its *budget*). With as many
+/// pieces as the budget has extents, the last one might never get further.
 pub const PROPOSED_PIECES_MAX: usize = 2048;
 /// Most inode numbers that one [`Op::ReserveInodes`] reserves.
 pub const RESERVED_INODES_MAX: u32 = 65_536;

@@ -1,4 +1,4 @@
-//! Decodes the items of a batch without recursion, and with a limit on their number.
+//! Decodes the items of a batch without recursing into inner batches, and with a limit on their number.
 //!
 //! An item of [`Op::Batch`] contains an [`Op`], so the format allows a batch inside a batch, to any depth.
 //! `apply` refuses such an item, but the leader appends proposals unchecked, so a log can contain one. A
@@ -34,6 +34,8 @@ impl<'de> Visitor<'de> for ItemsVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Self::Value, A::Error> {
+        // The counts come from the input, and may be wrong. But nothing is allocated by them, and each item
+        // takes at least one byte, so both loops end with an error when the input ends.
         let count: u64 = required(values.next_element())?;
         let mut items = Vec::new();
         for _ in 0..count {

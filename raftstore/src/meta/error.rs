@@ -3,6 +3,10 @@
 //! Every node refuses the same proposals for the same reasons, so these errors are part of the replicated
 //! state, and the order of their variants is the stored format. A failure of one node's device is a `KvError`
 //! instead.
+//!
+//! `apply` rolls a refused operation back, so an error means that it has changed no file.
+//! [`MetaError::EntryFull`] and [`MetaError::Stale`] are the exceptions: after the first, a part may be done,
+//! and the second does not tell what became of the original proposal.
 
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +40,8 @@ pub enum MetaError {
     #[error(transparent)]
     Volume(#[from] VolumeError),
     /// The log entry has reached its limit. This item of the batch and all later ones were not done, or only
-    /// in part. Propose them again, in the same order.
+    /// in part. Propose them again, in the same order. Only a flush or a truncation can be done in part. Both
+    /// set absolute values, so to repeat the finished part does no harm.
     #[error("the log entry is full")]
     EntryFull,
     /// This change alone exceeds the limit of a log entry.
@@ -47,7 +52,7 @@ pub enum MetaError {
     #[error("the change does not fit the state: {0}")]
     Unfit(String),
     /// The leader has suspended the session because its node was silent, and the operation was not done.
-    /// Propose it again under the same number.
+    /// Propose it again under the same number: `apply` does not store this answer.
     #[error("the session is suspended")]
     SessionSuspended,
 }

@@ -4,6 +4,10 @@
 //! track of chunks. Each node computes the events itself, and they are not stored. An operation that fails
 //! with an error causes none. A lock that conflicts is no error, and causes [`Event::LockWanted`].
 //!
+//! Events are no complete record. After a crash, the node applies its last entries again, and their events
+//! come again. Entries that a Raft snapshot replaces cause only one [`Event::Reset`], after which an observer
+//! must read the state anew.
+//!
 //! A *log payload* is the data of a small write, which stays in its log entry and is no chunk yet.
 
 use bytes::Bytes;
@@ -89,6 +93,7 @@ pub trait Observer: Send + Sync + 'static {
     /// the last log entry that was applied with them.
     fn applied(&self, index: u64, events: &[Event]);
 
-    /// Readers are about to see these changes. [`Observer::applied`] follows, unless the store fails.
+    /// Readers are about to see these changes. [`Observer::applied`] follows, unless the store fails. If the
+    /// device is full, the store tries the same entries again, and repeats this call each time.
     fn applying(&self, _events: &[Event]) {}
 }

@@ -3,10 +3,13 @@
 //! A join uses up a token and registers the node, before the machine has received and stored its certificate.
 //! If the answer is lost, the machine must be able to repeat its request, although the token is gone. If the
 //! machine never comes up, its node must not stay a member. So the state keeps a [`PendingJoin`] from
-//! [`JoinOp::Begin`] until [`JoinOp::Finish`].
+//! [`JoinOp::Begin`] until [`JoinOp::Finish`]. `Begin` uses up the token and writes that record in one log
+//! entry, so a token admits one node. The leader recognises a repeated request by its hash, and answers with
+//! the same node. If the machine does not report back in time, the leader proposes `Finish` itself.
 //!
 //! A token stores its remaining seconds, because no wall clock is trusted. The leader counts them down with
-//! [`JoinOp::ShortenToken`], so that the next leader does not begin again with the full time.
+//! [`JoinOp::ShortenToken`], so that the next leader does not begin again with the full time. `apply` only
+//! ever lowers the number, so a late or repeated proposal cannot make a token last longer.
 
 use serde::{Deserialize, Serialize};
 

@@ -5,6 +5,9 @@
 //! inode or session lie together under a common prefix. The bytes are the stored format: docs/FORMAT.md lists
 //! each key with its value.
 //!
+//! No two rows get the same key, because all numbers have a fixed width, and a part of variable length either
+//! comes last or is followed by a NUL, which names cannot contain.
+//!
 //! A *project* is a directory tree whose use is counted, such as a volume. Each snapshot also has a project
 //! number, which identifies it here. The *plain directories* are all that is in no volume. When a row changes
 //! that a snapshot shows, its old version becomes a *saved row*, under the newest such snapshot's number. A
@@ -206,8 +209,9 @@ pub(crate) fn inode_of(row: &[u8]) -> Option<Ino> {
 
 /// The old version of the row with the key `row` that is saved for a snapshot.
 ///
-/// Names contain no NUL. So with this separator, saved rows sort like the rows themselves, even if one name
-/// is a prefix of another, and the versions of one row lie together, oldest first.
+/// Within a table, the keys either have one length, or end with a name, and names contain no NUL. So with
+/// this separator, saved rows sort like the rows themselves, even if one name is a prefix of another, and the
+/// versions of one row lie together, oldest first.
 pub(crate) fn saved_row(row: &[u8], snapshot: ProjectId) -> Vec<u8> {
     let key = Key::new(Table::SavedRow).bytes(row).bytes(b"\0");
     key.bytes(&snapshot.to_be_bytes()).0

@@ -3,8 +3,10 @@
 //! All nodes must change the state in the same way, also during a rolling upgrade, when they run different
 //! versions. So the state contains a number, the cluster's *feature level*, and a change to what `apply` does
 //! with a log entry takes effect only from a new level on. The leader raises the level through the log, once
-//! every node supports it. A release adds one level, and all its new rules use that level. The first releases
-//! added several.
+//! every node supports it. `apply` reads the level from the state for each entry, so all nodes switch rules
+//! at the same entry, whenever they apply it. The level never falls, and a daemon refuses to start if its
+//! store has a level above [`FEATURE_LEVEL`]. A release adds one level, and all its new rules use that level.
+//! The first releases added several.
 //!
 //! A cluster works only at the newest level and at the one before it ([`LEVEL_MIN`]). But a node can still
 //! replay log entries that were written at an older level, and must get the same result as the binary of that

@@ -5,6 +5,11 @@
 //! caller. A refused operation changes no file. The work of one entry is limited, so a large truncation,
 //! fallocate or flush answers [`Reply::Partial`] in place of its usual reply.
 //!
+//! A node that misses the outcome sends the same proposal again, so the log can contain it twice. Most
+//! operations would do harm if they ran twice, such as an append. So `apply` stores each answer under the
+//! proposal's session and number, and gives a repeat that answer without running it. The cluster's own
+//! proposals ([`SessionId::SYSTEM`]) lack this protection, and must be harmless if they run twice.
+//!
 //! The journal stores proposals, and the state stores replies, in the format postcard. That format has no
 //! names: the order of fields and variants is the stored format. "Needs feature level N" means that all nodes
 //! must run a binary that knows the operation (`levels.rs`).

@@ -30,6 +30,7 @@ impl fmt::Display for Op {
             | Self::Unlock { ino, .. }
             | Self::Merge { ino, .. }
             | Self::Flush { ino, .. } => write!(f, "{kind} of inode {ino}"),
+            // A new variant gets here, too, and so shows none of its fields.
             _ => f.write_str(kind),
         }
     }

@@ -1,8 +1,10 @@
 //! Read access to the replicated metadata, for all other parts of a node.
 //!
 //! [`Reader`] reads this node's copy, without the network. It is as new as the last log entry that the node
-//! has applied, so a caller that needs more must hold a lease, or wait for Raft's read index. Most methods
-//! only forward to `tables.rs` and `volume_tables.rs`.
+//! has applied, so a caller that needs more must hold a lease, or wait for Raft's read index. A lease is
+//! enough, because the node applies the previous holder's changes before it uses the lease, and no other node
+//! can change the inode meanwhile. The *read index* is a log position from the leader that covers all changes
+//! answered so far. Most methods only forward to `tables.rs` and `volume_tables.rs`.
 //!
 //! Some terms: A file *shows* the bytes of a chunk that its extents refer to. A *log payload* is the data of
 //! a small write, which stays in its log entry until the leader moves it into a chunk. A *project* is a
@@ -266,7 +268,9 @@ impl Reader {
         tables::has_more_extents(self.kv.as_ref(), ino, offset, extents_max)
     }
 
-    /// Whether anything refers to the chunk or log payload.
+    /// Whether anything refers to the chunk or log payload. False does not permit the deletion of a chunk:
+    /// the session that wrote it may still propose a reference, until it ends or its `chunk_low_watermark`
+    /// passes the chunk.
     pub fn chunk_is_live(&self, id: ChunkId) -> Result<bool, KvError> {
         tables::chunk_is_live(self.kv.as_ref(), id)
     }

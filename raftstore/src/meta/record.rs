@@ -5,7 +5,8 @@
 //! `apply` refuses it if another writer came first. The caller then reads the record again.
 //!
 //! [`RecordCopy`] wraps that cycle for a JSON value: read it, change `value`, propose the result of
-//! [`RecordCopy::change`], and confirm it.
+//! [`RecordCopy::change`], and confirm it. The read is local, and may be stale. That loses no update, because
+//! the version of the write is then refused.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;

@@ -3,6 +3,10 @@
 //! The simulation reads these log events to check the rules of leases: they tell it which session has
 //! committed a change of which inode, and when a session was suspended, bypassed, resumed or ended. The field
 //! `rule` names the kind of event. The daemon itself does not use them.
+//!
+//! The store calls this when it runs an entry, before it writes the result. So a node can log one `index`
+//! again, after a crash or on a full device. A suspension is logged as it was proposed, even if its session
+//! had ended and the entry changed nothing.
 
 use super::{Event, Op, Proposal, Suspension};
 

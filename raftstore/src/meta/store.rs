@@ -3,7 +3,9 @@
 //! Raft's state machine calls [`MetaStore::apply`] with entries in log order. The store collects their
 //! changes in a transaction, and writes it as one atomic batch together with the id of the last entry. It
 //! does not sync, because the entries are durable in Raft's log: after a crash, the engine has some prefix of
-//! them, and Raft applies the rest again.
+//! them, and Raft applies the rest again. The stored id tells exactly where that prefix ends, so no entry
+//! takes effect twice. A *batch* here is always such a write to the engine, and not the operation
+//! `Op::Batch`.
 //!
 //! A node that lags too far, or whose store is damaged, gets the whole state from a peer as a Raft snapshot.
 //! That becomes a new *generation*: an engine with its own files, which replaces the old one atomically.
@@ -419,6 +421,8 @@ impl MetaStore {
         } else {
             Ok(())
         };
+        // `switch_to` flushes the new generation, and then makes it the current one by one rename. So a crash
+        // leaves either state complete, with its own applied index. Readers move over only after that.
         let switched = switched.and_then(|()| self.dir.switch_to(Some(&old), &new));
 
         let lacks_space = matches!(switched, Err(KvError::Full(_)));

@@ -7,7 +7,12 @@
 //! Most snapshots of volumes have no rows of their own. The number of an inode in such a snapshot contains
 //! that of the snapshot, which `split_ino` detects. The functions for inodes, names, extended attributes and
 //! ranges of extents then call themselves on a `SnapshotView`, which shows the volume's rows as they were,
-//! and translate the inode numbers in the result.
+//! and translate the inode numbers in the result. The inner call has the volume's inode number, so it
+//! recurses no further. The other functions read only present rows, and find nothing for an inode of such a
+//! snapshot.
+//!
+//! Nothing here takes a lock. A function that reads more than once sees one state only if its source is
+//! frozen, or is the transaction of `apply`.
 //!
 //! A file *shows* the bytes of a chunk that its extents refer to. A *log payload* is the data of a small
 //! write in its log entry, and counts as a chunk of session 0. A *cookie* is the position of a name in its
@@ -318,7 +323,9 @@ pub(crate) fn locked_inodes(
         .collect()
 }
 
-/// The first expired session that still has locks. Reads one row for each session with locks.
+/// The first expired session that still has locks. Reads one row for each session with locks. The state may
+/// change between the reads. But a session exists before its first lock, and never returns once it has ended,
+/// so a live one is never reported.
 pub(crate) fn expired_lock_holder(kv: &dyn Read) -> Result<Option<SessionId>, KvError> {
     let (start, end) = prefix_range(&keys::table(Table::SessionLock));
     let mut from = start;

@@ -5,7 +5,12 @@
 //! read. An undo list allows a rollback to a [`Savepoint`].
 //!
 //! One transaction can span several log entries. [`Txn::seal`] ends one: it drops the undo list, and resets
-//! the count of work by which `apply` limits an entry. There is no isolation, because only one thread writes.
+//! the count of work by which `apply` limits an entry.
+//!
+//! There is no isolation: a read of an unchanged key goes to the base as it is now. For `apply`, the base
+//! cannot change, because the same thread is its only writer. A node also runs operations ahead of the log,
+//! on top of its uncommitted changes. The log does change that base, and the node's leases protect the rows
+//! on which the operation depends.
 
 use std::collections::BTreeMap;
 use std::iter::Peekable;
@@ -200,7 +205,8 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Ends a log entry: its changes can no longer be undone, and the cost starts at zero again.
+    /// Ends a log entry: its changes can no longer be undone, all savepoints become invalid, and the cost
+    /// starts at zero again.
     pub(crate) fn seal(&mut self) {
         self.undo.clear();
         self.cost = Cost::default();

@@ -13,7 +13,7 @@ use crate::clock::Timestamp;
 /// A Raft node ID. The cluster never reuses one, not even for a machine that comes back with an empty disk.
 pub type NodeId = u64;
 
-/// An inode number. Never reused.
+/// An inode number. Never reused. So a late operation on a deleted file cannot hit a new one.
 pub type Ino = u64;
 
 /// The root directory's inode.
@@ -55,7 +55,8 @@ impl SessionId {
 }
 
 /// The name of a chunk, which is an immutable piece of file data: the session that created it, and a number
-/// that this session counts up.
+/// that this session counts up. No session's id is ever reused, so nodes can choose names without asking, and
+/// a name never means other bytes.
 ///
 /// The data of a small write travels in its log entry, as the *payload*. Extents refer to a payload as to a
 /// chunk, with session 0 and the index of the log entry as `seq`.

@@ -15,7 +15,8 @@ const UNFIT_KEY: &[u8] = b"\0unfit";
 const BINARY_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Changes that this version of the binary refused because they contradict the state. Written in the same
-/// engine batch as the state.
+/// engine batch as the state. So the replay of log entries after a crash counts none twice. A proposal that
+/// is in the log twice does count twice, because the repeat gets the same answer.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct UnfitChanges {
     /// Number of refused changes.

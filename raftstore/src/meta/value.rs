@@ -2,8 +2,9 @@
 //! postcard.
 //!
 //! Postcard stores fields in their order and without names. So a new field needs a new version, and the
-//! decoder must keep reading the old one. A value that cannot be decoded exactly is damage of this node's
-//! store.
+//! decoder must keep reading the old one. `apply` may write the new version only once all nodes can read it,
+//! which takes a new feature level (`levels.rs`). So a value with an unknown version, like any other that
+//! cannot be decoded exactly, is damage of this node's store.
 
 use bytes::Bytes;
 use serde::Serialize;

@@ -1,12 +1,15 @@
 //! Types and operations for projects, volumes and their snapshots.
 //!
 //! A *project* is a directory tree whose use `apply` counts and limits, as in XFS. A rename cannot cross its
-//! *border*, so no operation has to count a tree again. Nor can a new hard link, once the project is
-//! complete. A *volume* is a project with a name and options, which Docker can mount. All that is in no
-//! volume is called the *plain directories*. Identifiers say *outside* for it, as in [`OUTSIDE_NAME`].
+//! *border*, into the tree or out of it, so no operation has to count a tree again. Nor can a new hard link,
+//! once the project is complete. A *volume* is a project with a name and options, which Docker can mount. All
+//! that is in no volume is called the *plain directories*. Identifiers say *outside* for it, as in
+//! [`OUTSIDE_NAME`].
 //!
 //! A node does nothing else while it applies a log entry. So work on a whole tree takes many small entries,
-//! and its progress is part of the state:
+//! and its progress is part of the state. Each entry stores the new position together with its changes, and
+//! the proposal of a step names no position. So the work survives a crash or a new leader, and a repeated
+//! step does nothing twice. There are these kinds:
 //!
 //! - An *adoption* turns a large directory into a project, and a *dissolution* makes it plain again.
 //! - A *copy* builds a clone or a restored tree from a snapshot.

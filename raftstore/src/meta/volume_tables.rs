@@ -5,6 +5,10 @@
 //! removal of *doomed* directories (`apply/prune.rs`), the *adoption* of a large directory as a project
 //! (`apply/adoption.rs`), and the *recount* that charges a project for rows that it began with
 //! (`apply/row_charges.rs`).
+//!
+//! Applications change the tree between these entries. The functions `awaits_*` tell an operation whether the
+//! background work will still reach a row. If so, that work charges the row, and otherwise the operation
+//! does. Both run in `apply`, one after the other, and read the same position, so each row is charged once.
 
 use std::ops::{Bound, Range};
 

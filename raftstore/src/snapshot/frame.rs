@@ -1,9 +1,10 @@
 //! Encodes and decodes the frames of a Raft snapshot, in which one node sends all its metadata to another.
 //!
 //! A snapshot is a header frame, any number of frames with key-value pairs, and an end frame with the
-//! *totals*: the number of all pairs, and of their bytes. Each frame is
-//! `kind (1 byte) | number (4) | body | crc32 of all that (4)`, with little-endian numbers. The checksum
-//! detects a changed frame, and the number a lost, repeated or reordered one.
+//! *totals*: the number of all pairs, and of their bytes. Each frame is `kind (1 byte) | number (4) | body |
+//! crc32 of all that (4)`, with little-endian numbers. The checksum detects a changed frame, and the number a
+//! lost, repeated or reordered one. A stream that breaks off lacks the end frame. A frame does not say which
+//! snapshot it belongs to, so each transfer needs its own stream and a new receiver.
 //!
 //! The decoder takes any bytes without a panic. The receiver (`receiver.rs`) checks what spans several
 //! frames: the order of their kinds, the order of the keys, and the totals.

@@ -4,7 +4,9 @@
 //!
 //! A snapshot is never a file. The sender takes a consistent view of its running key-value engine
 //! ([`LiveSnapshot`]), and cuts the rows into numbered *frames* with checksums. The receiver writes them into
-//! a new engine beside its current one ([`receive`]). So neither node needs the whole state in memory.
+//! a new engine beside its current one ([`receive`]). So neither node needs the whole state in memory. The
+//! log id in the header is read from the same view as the rows, so the receiver continues with exactly the
+//! next log entry. A failed transfer is not resumed: the next one begins with the first frame.
 //!
 //! - The receiver's current state stays untouched until the new one is complete, verified and durable. Only
 //!   then is there a [`ReceivedSnapshot`] to install.

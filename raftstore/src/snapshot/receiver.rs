@@ -2,7 +2,8 @@
 //!
 //! The rows go into a new *generation*: a key-value engine in a directory of its own, beside the node's
 //! current one. So a failed transfer or a crash never affects the current state. Dropping the generation
-//! removes its files.
+//! removes its files. After a crash, the next start removes them. The new generation counts only once the
+//! store installs it, by one atomic rename of the file that names the current one.
 //!
 //! The receiver returns a [`ReceivedSnapshot`], which the metadata store can then install, only if all of
 //! this holds, given that the caller stops at the first error:

@@ -17,7 +17,8 @@ use crate::kv::{Pair, Read, STORE_PREFIX, Scan};
 use crate::raft::SnapshotMeta;
 
 /// Returns a snapshot's frames in order. The iterator blocks on the device, and needs memory for one frame.
-/// It ends after the first error.
+/// It ends after an error of the engine, without an end frame, so the receiver cannot take a part for the
+/// whole.
 pub struct SnapshotSender {
     stage: Stage,
     scan: Scan<'static>,
@@ -36,6 +37,8 @@ enum Stage {
 }
 
 impl SnapshotSender {
+    /// `read` must be a frozen view, and `meta` the log position of that same view. Then entries that are
+    /// applied during the transfer do not show in the frames.
     pub(super) fn new(meta: &SnapshotMeta, read: Arc<dyn Read>) -> Self {
         // Skip the keys that begin with `STORE_PREFIX`. They describe this node's own store and are not
         // replicated. The receiver needs only the last log id and the membership, which are in the header.

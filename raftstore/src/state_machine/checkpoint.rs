@@ -6,7 +6,8 @@
 //! Reading the whole state is slow, and must not hold up later entries. So the state machine only takes a
 //! consistent view right after the checkpoint, and hands it to a background task through [`Checkpoints`]. If
 //! that task is not waiting, the node skips the checkpoint. So views, which keep old files of the key-value
-//! engine alive, cannot pile up.
+//! engine alive, cannot pile up. A skip causes no false alarm, because nodes compare only checksums of the
+//! same log index.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -77,7 +78,8 @@ impl Checkpoints {
     }
 
     /// The state machine calls this right after it has applied the checkpoint at `log_index`. If a task
-    /// waits, it gets the view that `state` returns. Otherwise `state` is not called.
+    /// waits, it gets the view that `state` returns. Otherwise `state` is not called. The state machine
+    /// applies no later entry until this returns, so the view has exactly the entries up to `log_index`.
     pub(super) fn offer<E>(
         &self,
         log_index: u64,

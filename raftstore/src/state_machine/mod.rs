@@ -9,7 +9,9 @@
 //!
 //! Invariants:
 //!
-//! - An entry is answered only after readers can see its changes.
+//! - An entry is answered only after readers can see its changes. These need not be durable in the engine
+//!   yet. The entry is in Raft's log, and the store writes its id atomically with its changes. So after a
+//!   crash, Raft applies exactly the entries that the engine has lost.
 //! - openraft treats every error as final. So on [`KvError::Full`], applying entries, building a snapshot and
 //!   installing a received one wait and try again. (The engine sled cannot go on after a full device, and
 //!   reports another error.)
@@ -66,7 +68,8 @@ pub struct StateMachine {
     /// See [`StateMachine::with_log`].
     log: Option<LogStore>,
     checkpoints: Checkpoints,
-    /// The last log id and the membership that were on the device when the store was opened.
+    /// The last log id and the membership that were on the device when the store was opened. Opening the
+    /// store flushes it.
     state_at_open: SnapshotMeta,
     is_raft_running: Arc<AtomicBool>,
 }

@@ -2,8 +2,8 @@
 //! not interpret.
 //!
 //! A write is a compare-and-swap. It must carry the stored version plus one, and gets EBUSY otherwise. So of
-//! two nodes that change a record at the same time, one has to read it again. A record that was never written
-//! has version 0.
+//! two nodes that change a record at the same time, one has to read it again, unless both write the same
+//! bytes. A record that was never written has version 0.
 
 use crate::meta::keys::{self, Table};
 use crate::meta::{NAME_BYTES_MAX, Refusal, Reply, SHARED_RECORD_BYTES_MAX, SharedRecord, tables, value};
@@ -21,7 +21,8 @@ pub(super) fn set(step: &mut Step<'_, '_>, name: &str, record: &SharedRecord) ->
     let key = keys::shared_record(name);
     let old: SharedRecord = tables::get(step.txn, "a shared record", &key)?.unwrap_or_default();
     // `apply` does not detect repeats of the cluster's own proposals, which have no session. So a write that
-    // has happened already must succeed again.
+    // has happened already must succeed again. If another write has come in between, the repeat gets EBUSY
+    // below, and so cannot undo that write.
     if old == *record {
         return Ok(Reply::Done);
     }

@@ -8,6 +8,11 @@
 //! An operation collects its changes in [`RefChanges`], and writes their sums at its end. An overwrite or a
 //! move of bytes removes an extent and puts parts of it back, and the chunk must not seem dead in between.
 //! The events tell this node's chunk store what to fetch or delete. Payloads cause none.
+//!
+//! The counts stay exact because they change in the same transaction as the extents. If a count would fall
+//! below zero, the operation is refused and rolled back. `ChunkDead` alone does not permit a deletion: the
+//! node that wrote the chunk may still propose a new reference, so the chunk store also waits until that
+//! node's session has ended or has given the chunk up.
 
 use std::collections::BTreeMap;
 

@@ -2,11 +2,14 @@
 //!
 //! `rename` makes the checks that all cases share, and then calls one function for the case. A later check
 //! can still fail, because the caller rolls back all rows of a refused operation. Beyond POSIX, a rename
-//! cannot cross the border of a volume or a quota (EXDEV), and cannot move a volume or a directory above one
-//! (EBUSY).
+//! cannot cross the border of a volume or a quota (EXDEV), so the counts of their use need no correction. Nor
+//! can it move a volume or a directory above one (EBUSY), because Docker finds a volume by its path.
 //!
 //! The log puts the renames of all nodes in one order, so the check for loops sees each earlier one, and two
-//! nodes cannot move two directories into each other.
+//! nodes cannot move two directories into each other. A node also runs a rename in its memory, and
+//! acknowledges it before it is in the log. It then holds leases that keep the moved directory and all
+//! directories above the target under their parents. So the check has the same result when the log entry
+//! follows.
 
 use bytes::Bytes;
 
@@ -16,7 +19,8 @@ use crate::meta::{Refusal, RenameMode, Reply, tables};
 use super::namespace::{EntryChange, check_name};
 use super::step::{Fail, Step, unfit};
 
-/// Most levels of directories. Moving a directory reads all directories above its new parent, while
+/// Most levels of directories above a new or a moved one. The levels inside a moved directory are not
+/// checked, so a tree can become deeper. Moving a directory reads all directories above its new parent, while
 /// everything else waits.
 pub(super) const DEPTH_MAX: u64 = 4096;
 

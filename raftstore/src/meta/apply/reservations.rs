@@ -7,7 +7,8 @@
 //!
 //! A cluster from before this rule has extents that were never counted. After the upgrade, the leader counts
 //! them in the background, in the order of their keys (a *row scan*). Operations meanwhile count only the
-//! extents that the scan has passed, so each one counts exactly once.
+//! extents that the scan has passed, and the scan counts what it finds when it gets to the others. Each step
+//! of the scan stores its position in the same log entry as its sums. So each extent counts exactly once.
 
 use crate::kv::Pair;
 use crate::meta::history::{self, RESERVATIONS_SCAN};

@@ -11,8 +11,10 @@
 //! extents in the order of their keys.
 //!
 //! Applications go on meanwhile. An operation charges or refunds only rows that the recount has passed, and
-//! the recount charges what it finds when it gets there. So each row counts exactly once. Nothing is charged
-//! while a node runs an operation before its commit (`speculative`).
+//! the recount charges what it finds when it gets there. Each step of the recount stores its position in the
+//! same log entry as its charges. So each row counts exactly once, even if the leader changes or proposes a
+//! step twice. Nothing is charged while a node runs an operation before its commit (`speculative`), because
+//! the log entry runs it again.
 
 use std::ops::{Bound, Range};
 
@@ -174,6 +176,8 @@ fn count_listed_files(
     for (key, coded) in files {
         let ino = tables::number("an uncounted file", &key, list.len())?;
         let counted = value::decode("an uncounted file", &coded)?;
+        // These are the extents that end after `counted`. Operations use the same test (`awaits_recount`), so
+        // an extent that a write has since put across that offset is charged only here.
         let extents = tables::extents(step.txn, ino, counted, u64::MAX, rows_left)?;
         step.projects
             .charge_rows(project, 0, signed(extents.len() * EXTENT_CHARGE_BYTES));

@@ -14,12 +14,20 @@
 //!
 //! Such work can touch any number of rows, and a node applies nothing else during a log entry. So the
 //! operation that causes it only stores a [`RowScan`], with its kind and its next key. The leader proposes
-//! [`scan_rows`] until none is left, and each entry handles a limited number of rows. A new leader continues
-//! from the stored key.
+//! [`scan_rows`] until none is left, and each entry handles a limited number of rows. The entry stores the
+//! next key together with its changes, and the proposal names no position. So a new leader continues there,
+//! and a repeated proposal only does the next step.
+//!
+//! Other operations run between the steps, and a scan never returns to a key. It still misses nothing.
+//! `apply` saves no more rows under a removed snapshot, and an ended copy gets no more working rows. New
+//! inodes do not get the id of a project that has ended. The operations on names record new hard links
+//! between projects themselves, and those on extents count the reservations at keys that the scan has passed.
+//! `NeedlessRows` only saves space, so no result depends on it.
 //!
 //! A scan is stored under the number of its snapshot or project. Those come from one counter, or from a
-//! separate range, so they do not collide. The scans for feature levels have fixed numbers: 0, and the two
-//! highest.
+//! separate range, so different snapshots and projects do not collide. A `Project` scan can replace the
+//! `Copy` scan of the same project, and `dissolution.rs` then deletes the remaining working rows. The scans
+//! for feature levels have fixed numbers: 0, and the two highest.
 //!
 //! The most important kind is the *snapshot GC*. A snapshot copies nothing: when a row changes, its old
 //! version is saved under the number of the newest snapshot, and older snapshots that have no version of
@@ -69,7 +77,9 @@ impl Step<'_, '_> {
     }
 
     /// Takes a saved row from a removed snapshot. `heir` gets it unless the row's inode is newer than the
-    /// heir, or the heir has a version of its own.
+    /// heir, or the heir has a version of its own. In both cases the heir does not show this version.
+    /// Snapshots before the heir could show it only if the heir does, so it can go. The caller's log entry
+    /// deletes and saves it at once, and no reader finds it missing in between.
     fn pass_on(&mut self, row: &[u8], snapshot: ProjectId, heir: Option<HistoryPoint>) -> Result<(), Fail> {
         let saved = history::saved(self.txn, row, snapshot)?;
         let saved = saved.ok_or_else(|| unfit(format!("a saved row of snapshot {snapshot} is gone")))?;

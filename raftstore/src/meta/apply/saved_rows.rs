@@ -8,7 +8,8 @@
 //! Old versions of a row are saved under the numbers of snapshots. Snapshot N shows the first version that is
 //! saved under N or higher, or else the present row (`history/mod.rs`). With the snapshots 5, 6 and 7 and one
 //! version under 6, both 5 and 6 show that version, and 7 shows the present row. So a row must be saved once
-//! after each snapshot, at its first change.
+//! after each snapshot, at its first change. The old value is saved in the same transaction as that change,
+//! so neither a crash nor a reader can find one without the other.
 //!
 //! Single operations need not know that. At the end of each, [`Step::save_replaced_rows`] takes the changed
 //! inodes, names, extended attributes and extents from the transaction's undo list. It saves their old values
@@ -271,7 +272,9 @@ impl Step<'_, '_> {
         self.begin_row_scan(snapshot, RowScanKind::SnapshotGc { source })
     }
 
-    /// Saves the earlier values of the rows that this operation has changed.
+    /// Saves the earlier values of the rows that this operation has changed. It covers only the rows of
+    /// `row_inodes`, which are all inodes that the operation has loaded, created or removed through its
+    /// `Step`.
     pub(super) fn save_replaced_rows(&mut self, row_inodes: &BTreeMap<Ino, RowInode>) -> Result<(), Fail> {
         for kind in HistoryKind::ALL {
             self.save_for_history(kind, row_inodes)?;

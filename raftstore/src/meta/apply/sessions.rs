@@ -2,9 +2,11 @@
 //!
 //! A session is a node's connection to the cluster. A node that misses the outcome of a proposal, as when the
 //! leader fails, proposes it again, so the log can contain it twice. Each proposal therefore has a number in
-//! its session, and `apply` stores its answer. A repeat gets that answer, and changes nothing. Each proposal
-//! also says below which number the node has received all answers (`ack_low_watermark`), and those are
-//! deleted.
+//! its session, and `apply` stores its answer. A repeat gets that answer, and changes nothing. The answer is
+//! in the same transaction as the change, so no crash or Raft snapshot keeps one without the other. Each
+//! proposal also says below which number the node has received all answers (`ack_low_watermark`), and those
+//! are deleted. A later repeat of such a number is refused, so it cannot pass as new. Nothing here puts the
+//! numbers in order: a node that needs an order must wait for the earlier answer.
 //!
 //! The cluster's own proposals (`SessionId::SYSTEM`) are exempt from all of this. They have no session in
 //! which to count, so their operations must be harmless if they are applied twice.

@@ -2,14 +2,17 @@
 //!
 //! A snapshot usually copies nothing. It gets a number, and `apply` saves each row under that number before
 //! its first later change (`saved_rows.rs`). So it takes one small log entry, and contains exactly the
-//! entries before it. The main exception is a volume with hard links to files of another volume or quota
-//! (`can_share_rows` has all). Its snapshot is a copy of all rows, made in this one entry (`tree.rs`).
+//! entries before it. Changes that a node still has in its memory are not in it. The main exception is a
+//! volume with hard links to files of another volume or quota (`can_share_rows` has all). Its snapshot is a
+//! copy of all rows, made in this one entry (`tree.rs`).
 //!
 //! Each snapshot is a read-only *project* (a directory tree with a number and a count of its use), and its
 //! number is that project's. The plain directories, *outside* of all volumes, have snapshots under the volume
 //! name `/`. These hide the volumes and `.snapshots` itself.
 //!
-//! A removal takes the name at once, and the leader frees the rows in the background.
+//! A removal takes the name at once, and the leader frees the rows in the background. Older snapshots may
+//! show the same saved rows, so the leader hands those on to the next older one (`row_scans.rs`). A snapshot
+//! that a clone or a restore still reads cannot be removed.
 
 use bytes::Bytes;
 

@@ -14,7 +14,8 @@
 //!
 //! - The [`Context`], with the data of the log entry and the rules that hold for it.
 //! - A *budget*. The node applies nothing else meanwhile, so an operation may change only so many extents or
-//!   locks. When the budget is used up, it stops in a consistent state, and a later entry continues.
+//!   locks. When the budget is used up, it stops in a consistent state, and a later entry continues. The
+//!   budget counts changes and not time, so all nodes stop at the same point.
 //! - File times. They come from the proposer's clock, and the clocks of the nodes differ. So each change sets
 //!   a time that is later than the stored one, unless that one is far in the future.
 
@@ -179,6 +180,8 @@ impl LoadedInode {
 /// and totals once at the end. All other changes go to the transaction at once.
 ///
 /// So an operation must read an inode that it may have changed with [`Step::find`], not from the transaction.
+/// And an operation that changes a name, an extended attribute or an extent must load the inode that this row
+/// belongs to, because `finish` saves old rows for snapshots only for the inodes that it knows.
 pub(super) struct Step<'a, 'b> {
     pub(super) txn: &'a mut Txn<'b>,
     pub(super) context: Context,

@@ -4,9 +4,15 @@
 //! has lost its Raft log and its votes, so it must join under a new id: as a *temporary node*, whose name is
 //! that of the *original* one with a suffix. It takes over the original node's session, and with it the
 //! locks. It also takes the holds, which record the containers that use volumes. So the applications go on.
+//! The session keeps its id, and locks name only that id, so no lock is free at any moment.
 //!
 //! When the temporary node is removed, its session and its holds go to the node that has the original name by
-//! then.
+//! then. If that node has opened a session of its own, the temporary node's session ends instead, and its
+//! locks are released.
+//!
+//! The leader proposes both operations without a session, so `apply` does not detect a repeat. A repeated
+//! addition passes everything on to one more new id, and removes the previous temporary node. A repeated
+//! removal finds no node, and does nothing.
 
 use crate::meta::types::*;
 use crate::meta::{Refusal, Reply, tables};

@@ -11,8 +11,10 @@
 //! The node applies nothing else meanwhile, so both walks have a [`Budget`]. If the tree exceeds it, they
 //! fail with `TooLarge`, and the caller rolls back all rows that they have written.
 //!
-//! Both write inodes straight to the transaction, so they must charge the project themselves. Its use has
-//! three parts:
+//! Both write inodes straight to the transaction, past the `Step` that otherwise counts changes and saves old
+//! rows for snapshots. No snapshot is harmed: `copy` writes only inodes with new numbers, and
+//! `assign_to_project` changes only an inode's project and its mark for hard links, which applications do not
+//! see. But both must charge the project themselves. Its use has three parts:
 //!
 //! - Inodes and their allocated bytes, once for each inode, however many names it has.
 //! - *Metadata*: the bytes of extended attributes and symlink targets, also once for each inode.

@@ -5,7 +5,13 @@
 //! into runs without large gaps, and reads each run with one scan for the inodes and one for the extents.
 //!
 //! This is only a cache. If it lacks an inode or the extents of a file, the caller reads them itself. But it
-//! never returns only a part of a file's extents.
+//! never returns only a part of a file's extents. Nor does it notice later changes. It need not, because a
+//! page lasts only within one log entry, in which the copy writes the rows of new inodes and leaves the
+//! originals alone.
+//!
+//! A snapshot has no rows of its own. A scan of it reads the volume's present rows and their saved old
+//! versions, and *skips* those that the snapshot does not show. These can be any number, so the caller sets a
+//! limit on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -8,8 +8,9 @@ use crate::meta::*;
 
 use super::step::{Fail, Step};
 
-/// Runs once, when all nodes have been upgraded to [`KEPT_DIRECTORIES_LEVEL`]: sets `keep` for each volume
-/// with a chosen path whose directory existed before the volume.
+/// Runs once, when all nodes have been upgraded to [`KEPT_DIRECTORIES_LEVEL`]: sets the option `keep`, which
+/// spares the directory at the volume's removal, for each volume with a chosen path whose directory existed
+/// before the volume.
 pub(super) fn keep_adopted(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     for mut volume in volume_tables::volumes(step.txn)? {
         // A directory that was created with its volume has the same time of birth. A clone's directory has
@@ -51,6 +52,8 @@ impl Step<'_, '_> {
 
         for volume in volume_tables::volumes(self.txn)? {
             let path = volume.options.path_for(&volume.name);
+            // The comparison of names only spares most volumes the look-ups. The inode numbers on the path
+            // decide.
             if path.split('/').any(|part| part.as_bytes() == name)
                 && let Some(directories) = volume_tables::volume_directories(self.txn, &volume)?
                 && directories.contains(&moved.ino)

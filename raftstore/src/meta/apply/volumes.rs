@@ -9,6 +9,10 @@
 //! So both are atomic. The copy usually exists already (`copies.rs`), and only `VolumeOp::Restore` makes it
 //! in the same log entry. The leader deletes the old tree in the background (`prune.rs`). If an operation is
 //! refused halfway, the caller rolls all its changes back.
+//!
+//! Nodes may have acknowledged changes in a volume that are not in the log yet. Each such change holds a
+//! shared lease of the project, and the proposer of a removal or a restore first takes the exclusive one. So
+//! these changes commit before the tree goes. `apply` itself checks no leases.
 
 use std::collections::BTreeMap;
 
@@ -295,7 +299,8 @@ impl Step<'_, '_> {
         Ok(entry.ino)
     }
 
-    /// Gives all holds of one node to another, which has none.
+    /// Gives all holds of one node to another. If that node has a hold of the same volume with the same id,
+    /// the moved one replaces it.
     pub(super) fn move_holds(&mut self, from: NodeId, to: NodeId) -> Result<(), Fail> {
         for volume in volume_tables::volumes(self.txn)? {
             let holds = volume_tables::holds(self.txn, &volume.name)?;

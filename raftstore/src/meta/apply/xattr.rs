@@ -7,6 +7,9 @@
 //! A new access ACL sets the permission bits, and a chmod changes the ACL. An access ACL that says no more
 //! than the mode is not stored. A new inode inherits the default ACL of its directory in place of the umask.
 //! The proposing node has checked the permissions.
+//!
+//! The functions change the mode, the flag and the rows in any order, and may fail in between. No reader sees
+//! that, because `apply` makes all changes of an operation visible at once, or rolls them all back.
 
 use bytes::Bytes;
 

@@ -10,7 +10,9 @@
 //! same volume can show the version, too: all that have the file, back to the row's previous saved version.
 //! The bytes last if one of these snapshots lasts.
 //!
-//! In doubt, the answer errs towards lasting, so that `df` offers no space that cannot be freed.
+//! In doubt, the answer errs towards lasting, so that `df` offers no space that cannot be freed. An answer
+//! can still be out of date, because the rows may change while they are read. That only makes a count of
+//! space wrong: no chunk is deleted because of a keeper.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

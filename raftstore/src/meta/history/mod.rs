@@ -2,13 +2,15 @@
 //!
 //! A snapshot of a volume must take one small log entry, whatever the volume's size. So it is only a new
 //! number in the volume's *history*, the list of its snapshots. Before `apply` first changes a row (an inode,
-//! a name, an extended attribute or an extent) after a snapshot, it saves the old value under that number
-//! (`apply/saved_rows.rs`). A saved value can also say that the row did not exist.
+//! a name, an extended attribute or an extent) after a snapshot, it saves the old value under the newest
+//! snapshot's number, in the same transaction (`apply/saved_rows.rs`). A saved value can also say that the
+//! row did not exist.
 //!
 //! A snapshot shows the first saved version of a row whose number is at least its own. If there is none, the
 //! row has not changed since, and the snapshot shows the volume's present row. For example, with the
 //! snapshots 5, 6 and 7 and one version saved under 6, the snapshots 5 and 6 show that version, and 7 shows
-//! the present row.
+//! the present row. That is right for 5, because a change between 5 and 6 would have saved a version under 5.
+//! There is none, so the row was the same at both times.
 //!
 //! A volume is a *project*: a directory tree with a number, which each of its inodes stores. Its snapshots
 //! take their numbers from the same counter as projects. The plain directories, which are *outside* of all

@@ -2,7 +2,8 @@
 //!
 //! A snapshot usually has no rows of its own. When `apply` first changes a row after a snapshot, it saves the
 //! old value, or the fact that the row did not exist, under the newest snapshot's number. So a snapshot shows
-//! the first saved version whose number is at least its own, or else the volume's present (*live*) row.
+//! the first saved version whose number is at least its own, or else the volume's present (*live*) row. That
+//! version comes from the row's first change after the snapshot, and so has the value of the snapshot's time.
 //!
 //! [`SnapshotView`] offers that as an ordinary source of rows, which the functions of `tables.rs` read. A
 //! scan merges the live rows with the saved versions, which sort in the same order. Both must come from one
@@ -48,6 +49,8 @@ impl<'a> SnapshotView<'a> {
             return Ok(None);
         };
 
+        // The snapshot's record comes from the same frozen state as its rows. A removal deletes the record
+        // before any saved row, so a view that finds the record has all of them.
         let pinned = kv.pin_committed()?;
         let Some(tree) = tree(pinned.as_deref().unwrap_or(kv), snapshot)? else {
             return Ok(None);

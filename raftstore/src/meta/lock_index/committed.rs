@@ -1,16 +1,20 @@
 //! A cache in memory of the committed file locks, so that a lock request need not scan their rows.
 //!
-//! The thread that applies the log writes each batch through [`CommittedLocks::write`], which updates the
-//! files that the cache has. Any thread that misses a file reads its rows from the engine, and adds it.
+//! The thread that applies the log writes each *batch*, the changed rows of some log entries, through
+//! [`CommittedLocks::write`], which updates the files that the cache has. Any thread that misses a file reads
+//! its rows from the engine, and adds it.
 //!
 //! Both may wait for the device, so neither holds the mutex while it uses the engine. A reader could thus add
 //! rows that a batch has just replaced. A counter prevents that, as in a seqlock: it is odd while a batch
 //! with locks is being written, and a reader adds its result only if the counter was even and has not
-//! changed.
+//! changed. While a batch is being written, the cache still answers with the earlier locks. That is correct,
+//! because the node reports these entries as applied only after `write` has updated the cache.
 //!
 //! Each cached file carries a version: the counter's value when it was read or last changed. The overlay,
 //! which has this node's uncommitted changes, caches the committed locks with its own on top. It compares
-//! that version to tell whether its result is still valid.
+//! that version to tell whether its result is still valid. The counter only grows, so the same version of a
+//! file always means the same locks. A result that was not added to the cache has no version, and matches
+//! none.
 
 use std::sync::Arc;
 

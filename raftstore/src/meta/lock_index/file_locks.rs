@@ -4,7 +4,8 @@
 //! maps:
 //!
 //! - `by_owner` finds the locks that a new lock or an unlock replaces. The locks of one lock owner never
-//!   overlap, so their order by start is enough.
+//!   overlap, so their order by start is enough. This type does not check that: `apply` cuts or removes the
+//!   lock owner's old locks in a range when it sets a new one.
 //! - `by_position` finds conflicts. Locks of different lock owners can overlap, and a long one can begin far
 //!   before the wanted range. So this map groups the locks by the power of two of their length. Within a
 //!   group, a lock that reaches a byte begins at most the group's greatest length before it, and one range

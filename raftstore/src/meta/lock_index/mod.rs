@@ -9,6 +9,10 @@
 //! The index is only a cache, and never changes a result of `apply`. For each changed row, its layer must
 //! call [`LockIndex::follow`] or [`LockIndex::forget`]. A file that the index lacks is built from the rows
 //! again, so a full index simply starts empty.
+//!
+//! A layer must also notice changes of the one below. The overlay lives while the log changes the committed
+//! locks, so it uses its entry only if that was built on their present version ([`LockIndex::get_based_on`]).
+//! A transaction of `apply` needs no such check, because its thread is the only one that changes the store.
 
 mod committed;
 mod file_locks;

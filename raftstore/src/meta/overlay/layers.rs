@@ -4,10 +4,12 @@
 //! One thread adds and drops changes, the log changes the base, and any thread reads, all at the same time.
 //! No lock covers both layers. Reads are right because of their order: they look at the changes first, and at
 //! the base afterwards. Unless the node gives all its changes up, one is only dropped once the base contains
-//! it, so a read that misses it in the first layer finds it in the second.
+//! it, so a read that misses it in the first layer finds it in the second. A change that is still here cannot
+//! hide a newer committed row, because the node's leases keep other nodes from changing that row.
 //!
 //! A scan must not hold the lock of the changes while its caller works. So it copies them in pages, and
-//! merges each page with a new scan of the base.
+//! merges each page with a new scan of the base. Each page is copied before its scan of the base begins, so
+//! the same argument holds for each row. But the rows of a scan need not belong to one moment.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -121,7 +123,9 @@ impl LockSource for Layers {
             return self.base.file_locks(ino);
         }
 
-        // The cached locks are only valid for the version of the committed locks that they were built on.
+        // The cached locks are only valid for the version of the committed locks that they were built on. The
+        // base may contain some of the changes already. To apply these again does no harm, because each sets
+        // or deletes a whole row.
         let committed = self.base.file_locks(ino)?;
         let mut index = changes.locks.lock();
         match index.get_based_on(ino, &committed) {

@@ -3,7 +3,9 @@
 //! A node that holds the leases of some inodes acknowledges changes of them at once, and commits them later
 //! (crate `write-behind`). Its own calls must see these changes meanwhile. So the overlay runs each operation
 //! through the code of `apply`, and keeps the resulting rows in memory, where they hide the committed ones.
-//! The leases keep other nodes from changing these inodes, so the log entry later has the same result.
+//! The leases keep other nodes from changing these inodes, so the log entry later has the same result. Quotas
+//! depend on other files, too. So the caller checks them beforehand, and `apply` does not enforce them for
+//! these entries.
 //!
 //! The caller numbers its changes, and reports with [`Overlay::committed`] up to which number the node has
 //! applied them from the log. Their rows then leave the overlay. A row only leaves once the committed state
