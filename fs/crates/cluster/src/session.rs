@@ -11,9 +11,10 @@
 //! # Continuing a session
 //!
 //! A restarted daemon can continue the mount and the session of the last one. That daemon may have left
-//! proposals *undecided*: sent, but without an answer. The new daemon proposes a harmless placeholder under
-//! the number of each. The state machine applies a number only once. So either the old op's answer comes
-//! back, or the placeholder takes the number, and the old op can never commit.
+//! proposals *undecided*: sent, but without an answer. Each proposal has a sequence number, which the *mount
+//! log* lists: a record in memory that outlives the daemon. The new daemon proposes a harmless placeholder
+//! under each of these numbers. The state machine applies a number only once. So either the old proposal's
+//! answer comes back, or the placeholder takes the number, and the old proposal can never take effect.
 //!
 //! # Invariants
 //!
@@ -361,7 +362,8 @@ impl SessionKeeper {
     }
 
     /// Ends the session, so that other nodes need not wait for the leases and locks of this one. Called when
-    /// this node is about to stop and serves no application any more. Gives up after [`END_TIMEOUT`].
+    /// this node is about to stop and serves no application any more. Gives up after [`END_TIMEOUT`]. The
+    /// leader then treats this node like any other that has fallen silent.
     pub async fn end(&self) {
         let SessionState::Open(session) = *self.state.borrow() else {
             return;
@@ -509,8 +511,9 @@ impl SessionKeeper {
             outcomes.push((*number, outcome));
         }
 
-        // One more placeholder, under this daemon's first number, raises the low watermark. From then on, the
-        // cluster refuses all proposals of earlier daemons that may still be on their way.
+        // One more placeholder, under this daemon's first number, raises the low watermark. Each daemon has a
+        // range of numbers of its own, above those of all earlier daemons. From then on, the cluster refuses
+        // all proposals of earlier daemons that may still be on their way.
         let mut numbers = SequenceNumbers::after_runs(earlier.session, earlier.runs);
         loop {
             let (number, ack_low_watermark, _) = numbers.next_proposal();
@@ -658,6 +661,9 @@ impl SessionKeeper {
     }
 
     /// Opens a session. Returns true once this node has applied that.
+    ///
+    /// The caller may repeat this after a lost answer. The state machine ends a node's earlier session when
+    /// it opens a new one, so the node never has two.
     async fn open(&self) -> bool {
         let proposal = system_proposal(Op::OpenSession { node: self.node }, &*self.clock);
         match self.leader.propose(&proposal).await {

@@ -3,7 +3,11 @@
 //!
 //! A caller takes a copy of a record, changes its value, and commits it. Each record has a version, and the
 //! state machine refuses a write unless its version is the next after the stored one. So no writer replaces a
-//! value that it has not read.
+//! value that it has not read. A writer with an outdated copy gets `Busy`, and must read the record again.
+//!
+//! If an answer gets lost, the node sends the write again. The state machine accepts a write that equals the
+//! stored record, version included, and changes nothing. So a repeat is harmless. But if another writer has
+//! come in between, the repeat gets `Busy`, although the first attempt has succeeded.
 
 use raftstore::meta::{MetaError, RecordCopy, RecordValue, SharedRecord};
 
@@ -19,8 +23,8 @@ pub trait SharedRecords: Send + Sync + 'static {
     /// Brings this node's copy up to date.
     async fn refresh(&self) -> Result<(), WireError>;
 
-    /// Proposes a new version. The outer error says that no answer came, and the inner one that the state
-    /// machine has refused the write.
+    /// Proposes a new version. The outer error says that no answer came, so the write may still commit. The
+    /// inner one says that the state machine has refused the write.
     async fn write(&self, name: &str, record: SharedRecord) -> Result<Result<(), MetaError>, WireError>;
 }
 

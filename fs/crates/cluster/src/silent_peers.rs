@@ -2,7 +2,8 @@
 //!
 //! A machine that loses power or its link sends no reset, so its connections would seem open for a long time.
 //! TCP keep-alive finds that out on an idle connection, and `TCP_USER_TIMEOUT` on one with unacknowledged
-//! data. The kernel sends the probes itself, so idle connections never wake the daemon.
+//! data. The kernel sends the probes itself, so idle connections never wake the daemon. The other machine's
+//! kernel answers them, so they do not find a daemon that hangs on a running machine.
 
 use std::io;
 use std::os::fd::AsFd;

@@ -11,9 +11,10 @@
 //!
 //! # Terms
 //!
-//! A device's *spare* bytes can be written at once. Its *free* bytes also include its garbage. Its *offered*
-//! bytes also include what only expiring snapshots hold. Those snapshots would be removed automatically
-//! later, and go early when a write needs the space.
+//! A device's *spare* bytes can be written at once, without touching the reserve that it keeps for a full
+//! cluster. Its *free* bytes also include its garbage. Its *offered* bytes also include what only expiring
+//! snapshots hold. Those snapshots would be removed automatically later, and go early when a write needs the
+//! space.
 //!
 //! A *replica* is a node that is meant to keep chunks. A *node without data*, such as a witness that only
 //! votes, normally keeps none. But while too few replicas answer, it serves as a *handoff node*: it keeps new
@@ -29,6 +30,8 @@
 //! - In the figures of space, a device that has not reported counts as the emptiest, with at least 256 MiB.
 //!   The start of a node or of a leader must not cause ENOSPC. The bottleneck and the cleaners are chosen
 //!   only among the devices that have reported.
+//! - The reports are seconds old, so all figures are estimates. The devices' reserve has a margin for the
+//!   writes that nodes have accepted meanwhile.
 
 use std::cmp::Reverse;
 use std::ops::RangeInclusive;
@@ -201,7 +204,7 @@ impl SpaceModel {
     /// work. `is_resting` says that no application has written for a while.
     ///
     /// The cleaner copies the live bytes of old chunks into new chunks, so one node's work frees space on all
-    /// replicas of those chunks. All nodes compute the same order of cleaners from the same reports. Each
+    /// replicas of those chunks. Nodes that have the same reports compute the same order of cleaners. Each
     /// then cleans only the placement groups (sets of chunks with the same replicas) that no earlier one
     /// stores.
     #[must_use]

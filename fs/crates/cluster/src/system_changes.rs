@@ -35,7 +35,8 @@ impl SystemChanges {
 
     /// Like [`SystemChanges::commit`], for a caller that needs to know why the state machine refused.
     pub(crate) async fn answer_to(&self, op: Op) -> Result<Result<(), MetaError>, WireError> {
-        // During an unfinished upgrade, an older binary might have to apply the op.
+        // Refuse the op while the cluster's feature level, the version of its rules, is too low for this
+        // binary. During such an unfinished upgrade, an older binary might have to apply the op.
         crate::minimum_level::check(&self.meta.reader(), None)?;
 
         let proposal = system_proposal(op, &*self.clock);

@@ -10,6 +10,9 @@
 //! - The last statistics of a node that was answering. So an election does not make its free space unknown.
 //! - Since when the reports have shown no keep-alive of a node. So a node that died before the election
 //!   counts as silent, too, once enough time has passed.
+//!
+//! Without an answer from a leader, the view stays as it is. Silence is measured up to the arrival of the
+//! reports, and not up to the present. So a node that is cut off itself does not take all others for silent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -10,6 +10,9 @@
 //!   again every [`RATE_AGE_MAX`], and never sleeps longer than that.
 //! - A large write passes in many short turns, and queues again for each. So a small write does not wait for
 //!   the whole of a large one.
+//!
+//! The debt is at most the bytes of one turn, because a turn begins only when the earlier debt is paid. A
+//! writer that is cancelled while it waits has added no debt for that turn, and frees the lock.
 
 use std::time::Duration;
 
@@ -41,8 +44,9 @@ struct LimiterState {
 }
 
 impl WriteRateLimiter {
-    /// Waits until this writer's share of the rate has paid for `bytes`. `bytes_per_s` returns `None` if there is no
-    /// limit.
+    /// Waits until this writer's share of the rate has paid for `bytes`. `bytes_per_s` returns `None` if
+    /// there is no limit. It must not return 0, at which no byte would pass. The devices' limits have a
+    /// positive minimum.
     pub(super) async fn admit(&self, mut bytes: u64, bytes_per_s: impl Fn() -> Option<u64>) {
         while bytes > 0 {
             bytes -= self.take_turn(bytes, &bytes_per_s).await;

@@ -6,7 +6,10 @@
 //! invalidates the answer before it returns the lease. Each `answer_` method takes a *stamp* before it reads
 //! the metadata, and afterwards asks the backend for a *permit*: the time for which the kernel may cache the
 //! answer. That time is zero if the inode has changed since the stamp, or if its lease has arrived only since
-//! then. Attributes reach the kernel only after it has dropped the file's stale pages ([`Vfs::for_kernel`]).
+//! then, because the answer may then be outdated already. The node cannot return the lease while the permit
+//! exists, and the caller drops the permit only after the kernel has the answer. So no invalidation can
+//! overtake the answer that it is meant for. Attributes reach the kernel only after it has dropped the file's
+//! stale pages ([`Vfs::for_kernel`]).
 //!
 //! **Renames that race.** The kernel looks up both names before it renames. If they lead to one inode, it
 //! reports success and sends no request. Suppose that another node makes the same rename between the two
@@ -191,7 +194,8 @@ impl Vfs {
         }
 
         self.invalidations().wait_delivered(ino).await;
-        // The reply to a call that is made for inotify may be on its way with an older size.
+        // The reply to a call that is made for inotify may be on its way with an older size. The kernel would
+        // take that size even after a newer one, so this answer must come later.
         self.replay.wait_for_size(ino).await;
         inode
     }

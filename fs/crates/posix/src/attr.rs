@@ -1,6 +1,10 @@
 //! setattr: chmod, chown, utimes and truncate. An *op*, which is a change of the replicated metadata, sets
 //! the attributes. This file adds what the op cannot do itself: it checks for free space and running
 //! binaries, removes file capabilities, and notes the space that a truncation frees.
+//!
+//! A call notes the node's *session*, on which its leases and locks rest, before its first wait. The op fails
+//! if that session ends meanwhile, because other nodes may have changed the file by then. Capabilities go
+//! before the op, so a failure between the two never leaves them on a file with a new owner or size.
 
 use bramble_backend::ReadSet;
 use raftstore::meta::{AttrChange, FILE_BYTES_MAX, FileKind, Ino, Inode, Op, Refusal};

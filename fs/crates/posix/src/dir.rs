@@ -4,7 +4,8 @@
 //! name keeps its cookie while it exists, and new names get higher cookies. So a listing needs no snapshot: a
 //! name that exists during the whole listing is returned exactly once. A listing leaves out names that are
 //! newer than its first page. Otherwise it would never end for an application that creates a name for each
-//! one that it reads.
+//! one that it reads. A rename makes a new name, so a listing can miss a file that is renamed during it, as
+//! POSIX allows.
 
 use bramble_backend::ReadSet;
 use bytes::Bytes;
@@ -40,7 +41,7 @@ impl Vfs {
         cookie: u64,
         entries_max: usize,
     ) -> Result<Vec<DirEntry>, FsError> {
-        // Wait until this node's copy of the directory is current.
+        // Wait until this node's copy of the directory shows every change that any node has acknowledged.
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
         let dir = directory(&reader, ino)?;

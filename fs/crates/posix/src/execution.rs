@@ -6,6 +6,9 @@
 //! with the open file's handle, or with the node's *session*, its connection to the cluster. An open for
 //! writing and a truncation fail if they find the mark of another session. Scripts get no mark, and neither
 //! does a binary that starts while no lock can be taken (ENOLCK).
+//!
+//! The protection works in one direction only. A binary can start although another node has it open for
+//! writing already, and that writer can go on through its handle.
 
 use std::time::Duration;
 
@@ -45,7 +48,8 @@ impl Vfs {
 
     /// ETXTBSY if another node runs the file.
     pub(super) async fn check_not_running(&self, inode: &Inode) -> Result<(), FsError> {
-        // The search for marks makes all other nodes return their leases of the file, which is slow. Only
+        // Another node may have its mark only in memory, under a *lease*, its permission to use the file. So
+        // the search for marks makes all other nodes return their leases of the file, which is slow. Only
         // executable ELF files can have marks, so spare the others, such as the many data files with the mode
         // 777. A file that cannot be read counts as a binary.
         let is_data = async || {

@@ -5,10 +5,13 @@
 //! lie on top. An *op* is a change of the replicated metadata. The backend orders a file's ops after its
 //! unflushed writes.
 //!
-//! - fallocate first reserves free space for the holes that it fills.
+//! - fallocate first reserves free space for the holes that it fills. That reservation lasts until the op has
+//!   ended, so that other calls on this node cannot take the space in between.
 //! - lseek reads only extents, so it commits the file's unflushed bytes first.
 //! - copy_file_range reads and writes a small range, which needs no commit. For a larger one, an op makes the
-//!   target's extents refer to the source's chunks, so no bytes are copied.
+//!   target's extents refer to the source's chunks, so no bytes are copied. Chunks never change, so a later
+//!   write to one of the two files does not show in the other. A large copy takes several ops, and is not
+//!   atomic.
 //!
 //! fallocate and copy_file_range note the node's *session*, on which its leases and locks rest, before their
 //! first wait. Their change of the bytes fails if that session ends meanwhile: other nodes may have changed

@@ -12,14 +12,19 @@
 //! which are those that may go early when a write needs their space. statfs *offers* the bytes that only such
 //! snapshots hold, in addition to the *free* ones.
 //!
+//! **Why an old figure is safe.** The account lacks what other nodes have written since their devices'
+//! reports, so the nodes together can admit more than is free. The devices' *reserve*, a part of each that
+//! statfs never shows, has a margin for such writes. And only calls are refused here, never the commit of a
+//! change that was acknowledged.
+//!
 //! Three kinds of calls have rules of their own:
 //!
 //! - Bytes that a file has allocated with fallocate, and not written, are a *reservation*. They take no space
 //!   on the devices, but only writes into their range may use that much.
-//! - Apart from reservations, the devices keep a *reserve* that statfs never shows. On a full cluster,
-//!   overwrites and small or just truncated files *borrow* from it, with limits on their growth and rate. So
-//!   databases go on, and applications can still save their settings. When the reserve is nearly exhausted
-//!   too, the journals, which hold the Raft log, take only the changes that free space.
+//! - On a full cluster, overwrites and small or just truncated files *borrow* from the devices' reserve,
+//!   which has nothing to do with reservations, with limits on their growth and rate. So databases go on, and
+//!   applications can still save their settings. When the reserve is nearly exhausted too, the journals,
+//!   which hold the Raft log, take only the changes that free space.
 //! - A *rescue* is a copy out of a snapshot. It shares the snapshot's chunks and needs space only for names,
 //!   so it may use the reserve as well.
 
@@ -418,7 +423,8 @@ impl Vfs {
         Ok(PendingReservation { vfs: self, bytes })
     }
 
-    /// Counts the bytes of a range that committed extents cover, except behind an uncommitted truncation.
+    /// Counts the bytes of a range that committed extents cover, except beyond the offset of an uncommitted
+    /// truncation.
     pub(super) async fn allocated_in(
         &self,
         ino: Ino,
@@ -457,7 +463,8 @@ impl Vfs {
     }
 
     /// Returns once `fits` has accepted the change, and removes expiring snapshots if that helps. ENOSPC
-    /// otherwise. `needed_bytes` is the free space with which `fits` is true in any case.
+    /// otherwise. `needed_bytes` is the free space with which `fits` is true in any case. `fits` runs under
+    /// the account's mutex, so it can test a change and count it in one step.
     async fn admit(
         &self,
         needed_bytes: u64,

@@ -11,6 +11,9 @@
 //!
 //! - An inode is marked before the bytes of its page are read, and loses the mark only when its whole file is
 //!   queued. So a later change misses no cached page.
+//! - Only one thread at a time notifies the kernel about an inode. A change during that notification gets a
+//!   new entry in the queue, because the kernel may have passed its pages already. So entries are delivered
+//!   in order, and a waiter for the newest one has waited for all.
 //! - Only those threads of `fuse` tell the kernel to drop pages, never the thread that applies log entries or
 //!   the task of a request. The kernel's `invalidate_inode_pages2_range` waits for locked pages and writes
 //!   changed ones back, and both need further requests.

@@ -3,7 +3,8 @@
 //!
 //! **Problem.** Open handles are not the only users. A bind mount, a working directory, a named pipe and a
 //! call between its lookup and its open also hold an inode, and send no request that says so. Counting the
-//! kernel's lookups would take memory for each cached inode, and a crash of the daemon could lose a FORGET.
+//! kernel's lookups would take memory for each cached inode, and a crash of the daemon could lose a FORGET,
+//! the request with which the kernel takes such counts back.
 //!
 //! **Method.** The node asks the kernel whether it still has the inode. But the kernel also keeps an inode
 //! for a mere cached name. So the node requests an *eviction*: the process that replays calls for inotify
@@ -12,7 +13,9 @@
 //! run, as without root, only open files count as used, and the daemon logs a warning.
 //!
 //! **Invariant.** Once this node has reported an orphan as unused, it refuses to open it, because the leader
-//! may free it at any moment. It remembers that for the last few thousand orphans ([`REMEMBERED_MAX`]).
+//! may free it at any moment. It remembers that for the last few thousand orphans ([`REMEMBERED_MAX`]). A
+//! node answers only after it has applied the removal, so each later open sees that the inode has no name,
+//! and checks this record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};

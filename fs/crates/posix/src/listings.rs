@@ -11,6 +11,10 @@
 //! all.
 //!
 //! A *cookie* is the position of a name in its directory. New names get higher cookies.
+//!
+//! The choice of attributes affects only speed: the kernel asks separately for those that a page has not
+//! brought. An entry of this table lasts until its handle is closed. If a new daemon continues a listing, it
+//! lacks the entry, and the listing then ends at the names that exist at that moment.
 
 use std::collections::BTreeMap;
 

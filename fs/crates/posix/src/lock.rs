@@ -5,6 +5,12 @@
 //! to its node's *session*, which is the node's connection to the cluster, and ends with it. If the blocker's
 //! node is *silent*, which means that it does not answer, the request ends that session and tries again.
 //!
+//! The state machine decides one proposal at a time, so it never grants two conflicting locks. The backend
+//! can also decide in this node's memory, while the node has the file's *lease*, the leader's permission to
+//! use the file without asking. Before another node can take a conflicting lock, the leader recalls that
+//! lease, and this node commits its locks. A node that loses its session while an application has a lock ends
+//! its mount (`lock_table.rs`), so that the application cannot go on without the lock.
+//!
 //! Waiting is local. A waiter tries again when a lock of its file is freed, and also at a fixed interval.
 //! EDEADLK is found only for cycles among the fcntl waiters of this node. A *lock owner* is a process or an
 //! open file, as POSIX defines it. `lock_table.rs` has the waiters, and the *holders*: one entry for each
@@ -351,8 +357,9 @@ impl Vfs {
         match task::outlive_caller(proposal.run()).await? {
             LockOutcome::Granted(grant) => {
                 // A database with shared memory may be used on one node only (`shared_memory.rs`). Two nodes
-                // can pass that check above at the same time. Each check makes the other node commit its
-                // locks, so the later node sees the earlier lock here.
+                // can pass the first `shared_memory_blocker` above at the same time. So the check is repeated
+                // here, with the lock held. Each check makes the other node commit its locks, so the later
+                // node sees the earlier lock.
                 let blocker = self.shared_memory_blocker(request).await?;
                 match blocker {
                     None => grant.keep(),

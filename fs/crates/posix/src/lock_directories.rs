@@ -10,7 +10,8 @@
 //! exclusive, and 0 if not.
 //!
 //! The task works in *rounds* of two seconds. It only considers directories that stay open for a whole round,
-//! so brief locks go unnoticed.
+//! so brief locks go unnoticed. The comparison reads this node's copy of the marks, which may be old. That
+//! can only delay or prolong a warning: no application ever waits for a mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

@@ -10,7 +10,8 @@
 //!   can write, or while the node has locked an exclusive volume. The session is the node's connection to the
 //!   cluster, and all its locks end with it, so other nodes may use those files by then. Handles and holders
 //!   are under one mutex with the last ended session, so each is registered either before that end or after
-//!   it.
+//!   it. [`LockTable::session_over`] finds those from before. A lock of the ended session that arrives later
+//!   is refused by [`ActiveHolder::granted`], so no application receives it.
 //!
 //! **Invariants.**
 //!
@@ -374,7 +375,8 @@ impl LockTable {
     }
 
     /// `session` has ended, and its locks are lost. Fences the mount if an application has such a lock, or
-    /// can write.
+    /// can write: the daemon then refuses all calls, and no other daemon continues the mount. A session's id
+    /// is the log index of its opening, so a repeated or late report of an end changes nothing.
     pub(super) fn session_over(&self, session: SessionId) {
         let mut inner = self.lock();
         if session <= inner.last_ended_session {

@@ -2,9 +2,9 @@
 //!
 //! A node may read a file only while it has the file's *lease*, and must return that when another node wants
 //! to write. The reader would then have to ask for it again at once. So the backend asks this table for the
-//! reader's idle time, and keeps the lease for a moment while the reader is busy. This affects only speed, so
-//! the table may forget files. A read counts if it is large, and ends before the end of its file, so that
-//! more reads will probably follow.
+//! reader's idle time, and keeps the lease for a moment while the reader is busy. The backend limits that
+//! delay, so a reader cannot starve the writer. This affects only speed, so the table may forget files. A
+//! read counts if it is large, and ends before the end of its file, so that more reads will probably follow.
 
 use std::time::Duration;
 

@@ -8,13 +8,15 @@
 //!
 //! **Method.** `write.rs` makes the kernel drop the range again after the bytes are applied. A changed page
 //! is written back before it is dropped, so this table keeps the old bytes that the kernel may have read:
-//! those of page reads since the previous `write` began, and those of page reads during this one. While the
-//! `write` is in progress, a write-back stores only the bytes that differ from these old ones, because only
-//! those can be changes that were made through the mapping.
+//! those of page reads since the previous `write` began, and those of page reads during this one. The `write`
+//! counts as in progress until it returns, which is normally after that second drop. During this time, a
+//! write-back stores only the bytes that differ from these old ones, because only those can be changes that
+//! were made through the mapping.
 //!
 //! **Limits.** If the mapping stores the very value that a byte had before, that store is not seen, and the
-//! byte of the `write` stays. The two were concurrent, so that order is valid. And one `write` keeps the
-//! bytes of at most [`OLD_MAX`] reads.
+//! byte of the `write` stays. The two were concurrent, so that order is valid. Two cases are not protected.
+//! One `write` keeps the bytes of at most [`OLD_MAX`] reads, and ignores further ones. And a `write` returns
+//! before its drop if too many writes wait for one already.
 
 use std::collections::HashMap;
 use std::ops::Range;

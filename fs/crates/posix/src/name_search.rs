@@ -2,7 +2,8 @@
 //!
 //! The metadata has no index from inodes to names, and only directories know their parent. So a search reads
 //! directories, up to a limit of entries. It reads this node's copy of the metadata without waiting for other
-//! nodes, so its result may be out of date.
+//! nodes, so its result may be out of date. Renames during a search can make it miss a file, or visit a
+//! directory twice. It still ends, because each entry that it reads counts against the limit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -76,7 +77,7 @@ impl NameSearch {
     pub(super) async fn path(&mut self, mut directory: Ino, name: &[u8]) -> Result<String, KvError> {
         let mut path = format!("/{}", String::from_utf8_lossy(name));
         while directory != ROOT_INO {
-            // A directory that is gone gets the parent 0. That has no entries, so the path ends with `...`.
+            // A directory that is gone gets the parent 0. That has no entries, so the path begins with `...`.
             let parent = self.reader.inode(directory)?.map_or(0, |inode| inode.parent);
             let SearchedName::Found { name, .. } = self.in_directory(parent, directory, drop).await? else {
                 return Ok(format!("...{path}"));

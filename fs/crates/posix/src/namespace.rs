@@ -4,6 +4,10 @@
 //! checks the rules that depend on the tree, such as EEXIST and ENOTEMPTY, in the same atomic step. This file
 //! checks only lengths and free space. A new name needs free space, and a rename only room in the journal,
 //! which holds the Raft log. Removals check neither, so they work on a full cluster.
+//!
+//! So of two calls that race for a name, on whichever nodes, the later op sees the result of the earlier one,
+//! and a crash never leaves half a rename. A call can return before its op has committed. Only an fsync makes
+//! sure that the change is durable.
 
 use raftstore::meta::{FileKind, Ino, Inode, NewInode, Op, Refusal, RenameMode, SYMLINK_BYTES_MAX};
 

@@ -3,7 +3,8 @@
 //! An open can race with the removal of its file on another node, after which the leader frees the inode
 //! unless some node uses it. So an open first registers itself (`open_inodes.rs`), and only then checks that
 //! the inode is still there. If it is gone or may be freed, the open fails with ESTALE, and the kernel looks
-//! the name up again. A creation learns its inode only from the reply, and registers it then.
+//! the name up again. A creation learns its inode only from the reply, and registers it then. Until then, it
+//! counts as an open of all inodes that are newer than those which this node has seen.
 //!
 //! An open returns a *handle*, the number by which the kernel names the open file. `release` comes after the
 //! last descriptor of a handle is closed. `sync.rs` has the close of each descriptor, which can wait and
@@ -255,8 +256,9 @@ impl Vfs {
     /// Returns the inode. ESTALE if it has no name, unless this node has it open already or keeps it for the
     /// kernel (`kernel_inodes.rs`). The leader may free any other such inode at any moment.
     async fn still_there(&self, opening: &Opening, ino: Ino) -> Result<Inode, FsError> {
-        // The root can be opened without a majority. That shows no stale entries, because each page of a
-        // listing waits until the directory is current.
+        // Wait until this node's copy shows every acknowledged change of the inode. The root is an exception:
+        // it can be opened without a majority. That shows no stale entries, because each page of a listing
+        // waits until the directory is current.
         self.refresh_or_keep_root(ReadSet::whole(&[ino])).await?;
         let inode = present(&self.backend.reader(), ino)?;
         if inode.nlink == 0 && !opening.was_open && !self.is_kept_for_kernel(ino) {

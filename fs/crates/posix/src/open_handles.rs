@@ -2,8 +2,9 @@
 //! open, and names in its later requests. Several descriptors can share one.
 //!
 //! Each handle has what its fsync and close need to know: whether it writes, and which *losses* it has yet to
-//! report. A loss is a change that the node acknowledged and could not commit. The lock table owns this
-//! table, and guards it with its mutex.
+//! report. A loss is a change that the node acknowledged and could not commit. The lock table
+//! (`lock_table.rs`) owns this table, and guards it with its mutex. So the end of the node's session, which
+//! must find all writers, cannot race with a new handle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use raftstore::meta::Ino;
 pub(super) const FIRST_REQUEST_HANDLE: u64 = 1 << 56;
 
 /// The handle that a request opens. If the daemon dies before it answers, the kernel repeats the request for
-/// the next daemon. That one computes the same handle, and so can close the first attempt.
+/// the next daemon. The repeat has the same number, so that daemon computes the same handle, and so can close
+/// the first attempt.
 pub(super) fn handle_of_request(request: u64) -> u64 {
     // If a daemon of an older release continues the mount, it counts on from the highest open handle. The
     // gaps leave room for its handles.
@@ -44,7 +46,8 @@ pub(super) struct OpenHandle {
 #[derive(Debug, Default)]
 pub(super) struct OpenHandles {
     /// By inode and handle. To save memory, a new handle shares its value with the last reader or writer if
-    /// the two are equal, as they mostly are.
+    /// the two are equal, as they mostly are. A shared value never changes: an update inserts another one for
+    /// its handle alone.
     handles: BTreeMap<(Ino, u64), Arc<OpenHandle>>,
     last_reader: Option<Arc<OpenHandle>>,
     last_writer: Option<Arc<OpenHandle>>,

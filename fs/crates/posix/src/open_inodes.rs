@@ -1,16 +1,18 @@
 //! Counts the opens of each inode on this node, so that the leader does not free a removed file that is still
 //! open.
 //!
-//! After an unlink was applied, the leader asks every node ([`super::Vfs::used_among`]), and frees the inodes
-//! that no node reports. There is no race: an open is registered *before* it checks the inode. Either the
-//! leader's question sees the registration, or the open finds that this node has reported the inode as unused
+//! After an unlink, the leader asks the nodes ([`super::Vfs::used_among`]), and frees the inodes that none
+//! reports. A node answers only once it has applied the unlink, so its later opens see that the inode has no
+//! name. There is no race: an open is registered *before* it checks the inode. Either the leader's question
+//! sees the registration, or the open finds that this node has reported the inode as unused
 //! (`kernel_inodes.rs`), and fails with ESTALE.
 //!
 //! A creation cannot register its inode, whose number it learns only from the reply. But the cluster hands
 //! inode numbers out in rising order. So while a creation is in progress, each inode with a higher number
 //! than all that this node had seen at its beginning counts as open. This does not cover a lower number from
 //! a range that the node has reserved earlier. Such an inode is created in this node's memory, and is
-//! registered right after the reply.
+//! registered right after the reply. The leader can ask about it only after both its creation and its removal
+//! have committed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -4,8 +4,13 @@
 //! cannot see the process that the file names, so it takes the file for stale and removes it. If that removal
 //! fails, the second server ends before it has changed anything (`CreateLockFile`). So the node holds a
 //! cluster-wide lock of the file for its creator, until that process ends, and each unlink of that name needs
-//! this lock. If the creator's node dies, the lock ends with that node's session, and the stale file can be
-//! removed.
+//! this lock. If the creator's node dies, the lock ends with that node's *session*, its connection to the
+//! cluster, and the stale file can be removed. If that node was only cut off, the loss of the lock ends its
+//! mount, so its server cannot write any more.
+//!
+//! The lock belongs to an inode, but the unlink names the file. So both the creator and a remover check,
+//! after they have the lock, that the inode still has the name. From then on, no other unlink can take the
+//! name away. So two successors cannot remove each other's new file. A rename does not need the lock.
 
 use bramble_backend::mount_log::repeated_request;
 use raftstore::meta::{Ino, LockKind, NewInode, Refusal};

@@ -6,6 +6,11 @@
 //! one read, runs several reads at a time, and copies each piece to its position in the result. The bytes of
 //! a recent small write are still in the journal, as the *payload* of a Raft log entry. A payload has a chunk
 //! id too, and is read in the same way.
+//!
+//! The extents of a file do not overlap, so the reads may end in any order. The backend verifies the bytes
+//! that it returns, and a chunk's id is never used for other bytes. So outdated extents give either their own
+//! bytes or an error, and the caller must check that they are still current. The fetcher leaves the holes in
+//! the result as they are, so the caller must pass zeros.
 
 use bramble_backend::{Backend, BackendError};
 use bytes::Bytes;

@@ -7,8 +7,8 @@
 //! `data_version`, which counts the changes of its contents, has changed, or if a chunk has vanished before
 //! it was fetched. Chunks never change, so the bytes of extents that passed this check belong together. A
 //! file that keeps changing must not starve its readers, so after eight attempts a read only requires that
-//! the file still covers the range, and may then mix bytes from before and after a write. One short cut needs
-//! no second read of the inode: see [`Vfs::try_read`].
+//! the file still covers the range, and may then mix bytes from before and after a write. A read that needs
+//! no extents skips the second read of the inode, and so does one short cut in [`Vfs::try_read`].
 //!
 //! The bytes of an extent come from `read_ahead.rs` if it has fetched them early, and otherwise from
 //! `pieces.rs`.
@@ -36,7 +36,8 @@ enum Consistency {
 }
 
 impl Vfs {
-    /// Waits until this node may read the file. Another node may have to return its lease first.
+    /// Waits until this node may read the file. Another node may first have to commit its changes, and return
+    /// its *lease*, which is its permission to use the file without asking.
     pub async fn await_contents(&self, ino: Ino) -> Result<(), FsError> {
         Ok(self.refresh(ReadSet::whole(&[ino])).await?)
     }
@@ -109,8 +110,8 @@ impl Vfs {
         // Take the unflushed bytes after the inode, or bytes that its size includes could be missing. Take
         // them before the extents, or bytes that are committed in between would be in neither.
         let unflushed = self.backend.unflushed(ino, offset, end);
-        // Extents are needed only up to here: not at all if unflushed bytes cover the read, and not behind an
-        // uncommitted truncation.
+        // Extents are needed only up to here: not at all if unflushed bytes cover the read, and not beyond
+        // the offset of an uncommitted truncation.
         let committed_end = if unflushed.covers(offset, end) {
             offset
         } else {

@@ -9,7 +9,9 @@
 //! share a fixed number of spans. If none is free, reads fetch their bytes themselves.
 //!
 //! Nothing here needs to be invalidated: chunks never change, and a read takes bytes from a span only for an
-//! extent that the file still has.
+//! extent that the file still has. For that, `read.rs` first gets the extent from the current metadata, and a
+//! span answers only if it has exactly that extent: the same range of the same chunk at the same offset. If a
+//! span's fetch fails, the read fetches the bytes itself, and so gets its own error.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -195,7 +197,8 @@ impl ReadAhead {
         stream.fetched_to = stream.fetched_to.max(read.end);
         let overlaps = |span: &&Arc<Span>| span.range.start < read.end && read.start < span.range.end;
         let spans = stream.spans.iter().filter(overlaps).cloned().collect();
-        // Drop the spans behind the reader, except for the request before this one, which may still come.
+        // Drop the spans that the reader has passed, except for those of the request before this one, which
+        // may still come.
         let needed_from = read.start.saturating_sub(read.end - read.start);
         stream.spans.retain(|span| span.range.end > needed_from);
 

@@ -7,7 +7,9 @@
 //!
 //! So the node lists its recent removals and truncations. Before statfs answers, and before a call is refused
 //! with ENOSPC, it commits them and waits for a limited time until the leader has freed the files. statfs
-//! does so only for 1 MiB or more. A wait that times out only leaves the figure too low.
+//! does so only for 1 MiB or more. A wait that times out only leaves the figure too low. So does a removal
+//! that the list has forgotten, as after a restart: the list only decides how long a call waits, and never
+//! adds to the free space.
 //!
 //! Some snapshots are *expiring*: they may be removed early to make space, so statfs offers the bytes that
 //! only they hold. The backend finds those bytes in a *count*, which this file requests after removals.
@@ -58,7 +60,8 @@ struct Removal {
     ino: Ino,
     /// The most that a truncation frees. `None` if the file has lost its last name.
     cut_bytes: Option<u64>,
-    /// The longest timeout of a call that has waited for it. Only a more patient call waits again.
+    /// The longest timeout of a call that has waited for it. Only a more patient call waits again. Otherwise
+    /// a file that another node keeps open would delay each statfs.
     waited: Duration,
 }
 

@@ -18,11 +18,16 @@
 //!   left.
 //!
 //! Two nodes can find the database free at the same time. So `lock.rs` checks again after it has got the
-//! lock, and takes it back if the other node has one too. The later node always sees the earlier lock.
+//! lock, and takes it back if the other node has one too. Each node thus locks first and looks afterwards, so
+//! at least one of them sees the other's lock.
+//!
+//! If the node that uses the database falls silent, a waiter has the leader end that node's *session*, its
+//! connection to the cluster, and with it its locks. That node ends its mount when it learns of the loss, and
+//! the cluster refuses its late changes.
 //!
 //! A node can take and release locks in its memory, under a *lease* on the file. Other nodes see them only
 //! once they are *committed* to the replicated metadata. So each check includes a *question*,
-//! `refresh_shared_locks`, which recalls the leases and so makes their holders commit. A lock's *session*
+//! `refresh_shared_locks`, which recalls the leases and so makes their holders commit. A lock's session
 //! identifies its node.
 //!
 //! A *read-only process*, one that has opened the database only for reading, such as a viewer, waits longer,
@@ -51,8 +56,8 @@ const QUESTION_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Between its questions, a waiter reads the committed locks at this interval.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// A read-only process that had to wait gets the database only once that has been free for this long. A
-/// viewer or a backup job can wait for days behind a service. Without this delay, it would take the database
-/// while the service restarts, and lock the service out.
+/// viewer or a backup job can wait for days while a service has the database. Without this delay, it would
+/// take the database while the service restarts, and lock the service out.
 const RESTART_TIME: Duration = Duration::from_secs(60);
 /// A read-only process gives way only after a wait of this length. A shorter wait was for an application that
 /// takes turns with it, and not for a service.

@@ -1,10 +1,10 @@
 //! fsync, syncfs and the close of a descriptor: the calls that wait for commits, and report lost changes.
 //!
 //! A write is acknowledged from memory. If it cannot commit later, for example because the node was cut off
-//! and the cluster has ended its *session*, the backend records a numbered *loss*. As on Linux, an
-//! application learns of it from its next fsync or close. Each handle has a *mark*: the number up to which it
-//! need not report losses. fsync reports a loss once, and moves the mark. close reports it each time, and
-//! leaves the mark.
+//! and the cluster has ended its *session*, on which its leases and locks rest, the backend records a
+//! numbered *loss*. As on Linux, an application learns of it from its next fsync or close. Each handle has a
+//! *mark*: the number up to which it need not report losses. fsync reports a loss once, and moves the mark.
+//! close reports it each time, and leaves the mark.
 //!
 //! These calls wait while the cluster has no majority, until a fatal signal ends them. There are two
 //! exceptions. syncfs fails after some seconds. And a process that is already ending gives up its close,
@@ -32,6 +32,8 @@ impl Vfs {
     pub async fn sync(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
         // Read the mark before the wait, so that two concurrent calls both report a loss.
         let since = self.reported(ino, handle);
+        // The backend returns once the pending changes are on the devices of a majority. Changes that were
+        // lost earlier are no longer pending, so only the list of losses shows them.
         let synced = self.backend.sync(sync_what(ino)).await;
         // The mark moves even if the sync has failed, because this call then reports an error anyway.
         let reported = self.report_losses(ino, handle, since);

@@ -69,7 +69,8 @@ const SHOW_NAME_TIMEOUT: Duration = Duration::from_secs(4);
 const ROOT_WAIT: Duration = Duration::from_millis(500);
 
 /// The session in which a call began. Its changes must not be made under a later session: while this node was
-/// cut off, other nodes may have changed the same files. `None` if no session was open then.
+/// cut off, other nodes may have changed the same files. `None` if no session was open then: the call has
+/// relied on none, so any session may make its change.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CallSession(Option<SessionId>);
 
@@ -364,7 +365,8 @@ impl Vfs {
         Ok(found.ok_or(Refusal::NotFound)?.inode)
     }
 
-    /// As [`Vfs::lookup`], but returns `None` for a missing name.
+    /// As [`Vfs::lookup`], but returns `None` for a missing name, and also if the name has lost its inode in
+    /// each of [`LOOKUP_TRIES`] attempts.
     pub(super) async fn find_name(&self, parent: Ino, name: &[u8]) -> Result<Option<FoundName>, FsError> {
         check_name_length(name)?;
 
@@ -587,6 +589,7 @@ impl Observer for Vfs {
 
         for event in events {
             match event {
+                // Calls on this node take care of the pages for their own changes (`write.rs`).
                 Event::Data { ino, by } if *by != session => self.invalidations.push(*ino),
                 Event::LockFreed { ino } => self.locks.wake(*ino),
                 Event::SessionExpired { session: expired } if *expired == session => {

@@ -4,7 +4,12 @@
 //! It is an exclusive lock on the volume's directory. It has the kind `Execution`, like the marks of running
 //! binaries, so no flock or fcntl lock of an application conflicts with it. Like an application's lock, it
 //! outlives a restart of the daemon, and ends with the node's *session*, its connection to the cluster.
-//! Another node may use the volume then, so that loss also ends this node's mount.
+//! Another node may use the volume then, so that loss also ends this node's mount. The cluster refuses the
+//! changes of an ended session, so a node that was cut off cannot write to the volume before it notices the
+//! loss.
+//!
+//! The lock belongs to the node, and has the same token for all its containers. So taking it again is
+//! harmless, and one unlock releases it for all of them.
 
 use raftstore::meta::{Ino, LockKind, NodeId, Reader};
 
@@ -23,7 +28,8 @@ fn lock_for(root: Ino) -> LockRequest {
     }
 }
 
-/// The node that has the lock of the volume whose directory is `root`.
+/// The node that has the lock of the volume whose directory is `root`. `reader` may be out of date, so the
+/// answer does not replace [`Vfs::lock_volume`].
 pub fn volume_holder(reader: &Reader, root: Ino) -> Result<Option<NodeId>, FsError> {
     let locks = reader.locks(root)?;
     match locks.iter().find(|lock| lock.owner.kind == LockKind::Execution) {

@@ -5,7 +5,11 @@
 //! Chunks, the pieces of file data, belong to placement groups, and a replicated table lists the nodes of
 //! each group. The leader does not know single chunks. But each node says in its keep-alives, which it sends
 //! the leader every second, whether it has all chunks of its groups. So a node can go once the other live
-//! nodes all say so.
+//! nodes all say so. A node does not say so while it still searches for the chunks of a new group, or knows
+//! of a damaged one. A new chunk counts as missing only once its copy is overdue.
+//!
+//! The checks hold no lock, and nodes can die during their waits. So the caller in `cluster.rs` checks the
+//! majority again before it commits the removal.
 //!
 //! If the node runs, and enough others remain for all copies, it first *gives its chunks away*. The leader
 //! marks it as leaving, the placement moves its groups to other nodes, and those copy the chunks. That can
@@ -27,8 +31,8 @@ use crate::leader::placement;
 /// Time between the two checks of [`Removals::others_have_all`]. Within this time, a node that has just got
 /// new placement groups reports that it is looking for their chunks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2500);
-/// A removal waits this long for the other nodes to copy the chunks. After that, the user has to repeat the
-/// command.
+/// A removal waits this long for the other nodes to copy the chunks. After that, the administrator has to
+/// repeat the command.
 const GIVE_AWAY_TIMEOUT: Duration = Duration::from_secs(7);
 /// Time between two checks during that wait.
 const GIVE_AWAY_INTERVAL: Duration = Duration::from_millis(200);
@@ -75,8 +79,8 @@ impl Removals {
 
     /// Refuses while `node` may keep handoff copies for a replica that is away. A handoff copy is a chunk
     /// that a node keeps in place of a replica which could not take it. A live replica reports such chunks as
-    /// missing, and the removal waits for it. An absent one reports nothing, so only this check protects its
-    /// chunks.
+    /// missing, and the removal waits until that replica has them. An absent one reports nothing, so only
+    /// this check protects its chunks.
     fn check_handoff_copies(&self, node: &NodeInfo) -> Result<(), WireError> {
         let liveness = self.leadership.liveness();
         let copies = liveness

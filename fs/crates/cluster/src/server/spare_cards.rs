@@ -4,9 +4,15 @@
 //! without an administrator. Its join token never expires, because the card must work whenever it is needed.
 //! In return, the token cannot add a node: it can only replace one that the leader has found silent.
 //!
-//! The card first asks for the silent nodes, and waits for its own, usually much longer, limit. When it
-//! joins, the leader checks the name again (`cluster/join.rs`). Silence counts only while this leader has
-//! been listening, so each node gets the full time after an election.
+//! The card first asks for the silent nodes, and waits until one has been silent for the card's own limit,
+//! which is usually much longer than [`SILENCE_MIN`]. That node may return meanwhile, so the leader checks
+//! the name again when the card joins (`cluster/join.rs`). Silence counts only while this leader has been
+//! listening, so each node gets the full time after an election.
+//!
+//! Silence does not prove that a node is dead: it may only be cut off. So the join also makes the checks of
+//! any replacement. The other voters must have a majority, the other nodes must have all their chunks, and
+//! the old node's leases, its permissions to use files, must have run out. The card then gets a new node id,
+//! and the same log entry retires the old one.
 
 use std::time::Duration;
 

@@ -3,7 +3,9 @@
 //! A node keeps its changes of a file in memory while it has the file's *lease*. When another node wants the
 //! lease, that *forces* a commit of them, so nodes that take turns on a file are slow. The backend reports
 //! each forced commit, and the daemon takes the counts at intervals. The result names the directory with the
-//! most of them, or one inode in it, so that the administrator can see the cause.
+//! most of them, or one inode in it, so that the administrator can see the cause. It is only a hint, so it
+//! may rest on incomplete counts and an old path. Taking the counts resets them, so there must be only one
+//! caller of [`Vfs::take_contention`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use crate::name_search::{NameSearch, SearchedName};
 
 /// Inodes that are counted in one interval. Further ones are ignored.
 const CONTENDED_INODES_MAX: usize = 1024;
-/// Below this rate, hand-overs slow nobody.
+/// Below this rate, forced commits slow nobody.
 const FORCED_COMMITS_PER_S_MIN: u64 = 2;
 const PATH_AGE_MAX: Duration = Duration::from_secs(60);
 

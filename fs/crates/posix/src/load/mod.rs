@@ -4,7 +4,9 @@
 //! a pair of a *tree* and an application, and becomes one row of `top`. A tree is a volume, or a directory
 //! directly below the root. Identifying applications costs time, so it happens only while the daemon asks for
 //! it ([`Vfs::identify_applications`]). The daemon takes and resets the counts at intervals, in a *reading*.
-//! All tables are bounded, and calls beyond a limit count as "(other)" or without an application.
+//! All tables are bounded, and calls beyond a limit count as "(other)" or without an application. A reading
+//! swaps the table of counts under its mutex, so each ended call is in exactly one reading. For the same
+//! reason, only one task may take readings: a second one would take counts away from the first.
 
 mod contention;
 mod recent;

@@ -1,7 +1,9 @@
 //! A bounded map that forgets the inodes that were not used for long.
 //!
 //! It approximates LRU with two generations. Inserts and hits go to the newer one. When that is full, it
-//! becomes the older one, and the entries of the previous older one are forgotten.
+//! becomes the older one, and the entries of the previous older one are forgotten. So the map has at most
+//! twice [`GENERATION_INODES_MAX`] entries. An inode can be in both generations, but `get` asks the newer one
+//! first, and so never returns a replaced value.
 
 use std::collections::HashMap;
 

@@ -22,6 +22,7 @@ use super::recent::RecentInodes;
 
 /// Cached answers expire after this time, because directories can move, or become volumes.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(10);
+/// A climb ends after this many directories, and the call then counts for the root.
 const DEPTH_MAX: usize = 64;
 const UNLOCATED_FILES_MAX: usize = 1024;
 /// Entries in one page of a listing. Only the top directories in the root's first page are shown by name.

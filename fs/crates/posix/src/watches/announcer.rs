@@ -17,9 +17,11 @@
 //!
 //! The queue has a *gap* if it lacks changes: after an overflow, a Raft snapshot, a failed round, or a
 //! restart of the daemon with events outstanding. The announcer then searches the watched directories for
-//! recent ctimes. So events may be merged or repeated, but the last state of a file gets one. Only a name
-//! that was removed during a gap gets none; its directory gets IN_ATTRIB. The *mount log*, a record in memory
-//! that outlives the daemon, says how far the watchers are, for the next daemon.
+//! recent ctimes. So events may be merged or repeated, but the last state of a file gets one, provided that
+//! its ctime is not older than the gap by more than [`CTIME_MARGIN_S`]. A name that was removed during a gap
+//! gets none; its directory gets IN_ATTRIB. The *mount log*, a record in memory that outlives the daemon,
+//! says how far the watchers are, for the next daemon. The announcer records that only after it has made the
+//! events, so a crash repeats events rather than skipping them.
 
 mod names;
 
@@ -152,7 +154,8 @@ impl Announcer {
         // An eviction ends the watches of its inode, so it must follow the inode's last events. Take the
         // evictions before the changes, and carry them out afterwards.
         let mut evictions = std::mem::take(&mut self.changes.lock().evictions);
-        // An open file stays anyway. After its close, the leader's next question requests its eviction again.
+        // An open file stays anyway. The leader keeps asking whether the file is in use, and its questions
+        // after the close request the eviction again.
         evictions.retain(|ino| !self.vfs.open.is_open(*ino));
 
         self.maker.follow_moves()?;

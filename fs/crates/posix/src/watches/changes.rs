@@ -267,7 +267,9 @@ impl RemoteChanges {
         self.queue.lock()
     }
 
-    /// The queue, once it has all names that a reader has seen before this call.
+    /// The queue, once it has all names that a reader has seen before this call, or after [`APPLY_TIME_MAX`].
+    /// The store calls `applying` before a log entry becomes visible and `applied` afterwards, and this waits
+    /// between the two.
     pub(super) fn settled(&self) -> MutexGuard<'_, ChangeQueue> {
         let mut queue = self.lock();
         if queue.is_applying && self.applied.wait_for(&mut queue, APPLY_TIME_MAX).timed_out() {
@@ -279,8 +281,9 @@ impl RemoteChanges {
     /// Takes changes that were made on this node and are not committed yet.
     pub(crate) fn changed_here(&self, events: &[Event]) {
         let mut queue = self.lock();
-        // The index of watched names serves to announce the changes of other nodes. They cannot change a file
-        // that an application has just created before it commits, so its name is queued only then.
+        // The index of watched names serves to announce the changes of other nodes. Other nodes cannot change
+        // a file that a local application has created until the creation commits. So the new name is queued
+        // only at that commit.
         let is_new_name = match events.first() {
             Some(Event::Entry {
                 by,

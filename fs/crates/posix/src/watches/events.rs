@@ -18,6 +18,10 @@
 //!
 //! A replay must also not keep a binary from starting, by having it open for writing.
 //!
+//! The checks for mounts and open files lock nothing, so their result can become wrong. The daemon therefore
+//! accepts it only for [`UNMOUNTED_TIME`], and refuses a later call. That makes the race short, but does not
+//! exclude it.
+//!
 //! If a replay is not safe, watchers get the nearest safe substitute. A move becomes a delete and a create.
 //! If those fail too, the caller (`announcer.rs`) gives the name's present inode, or its directory, other
 //! events.
@@ -49,7 +53,7 @@ pub(super) const REPLAY_TRIES: u32 = 8;
 /// dropped from the kernel's cache, and an open file gets no replay.
 const PATIENT_TRIES: u32 = 4;
 pub(super) const REPLAY_PAUSE: Duration = Duration::from_millis(5);
-/// How long the finding that a name has no mount stays valid. A slower call is refused, and checks again.
+/// How long the result that a name has no mount stays valid. A slower call is refused, and checks again.
 const UNMOUNTED_TIME: Duration = Duration::from_millis(50);
 
 /// Chooses and makes the replayed calls. It belongs to the announcer's thread, and its methods block.

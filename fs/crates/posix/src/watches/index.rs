@@ -10,9 +10,10 @@
 //! 32 numbers may have a name among these 32 cookies of this directory. [`WatchIndex::names_of`] reads those
 //! few entries from the metadata, and keeps the ones that match.
 //!
-//! **Invariant.** The rows cover every name in a watched directory, up to [`ROWS_MAX`]. For that, the thread
-//! that makes the events (`announcer.rs`) passes each new name to [`WatchIndex::add_name`]. Rows of removed
-//! names do no harm, and stay until the next rebuild.
+//! **Invariant.** The rows cover every name in a watched directory, up to [`ROWS_MAX`]. For that, the index
+//! reads a directory when its watch appears, and the thread that makes the events (`announcer.rs`) passes
+//! each later name to [`WatchIndex::add_name`]. If that thread has missed changes, it calls
+//! [`WatchIndex::rebuild`]. Rows of removed names do no harm, and stay until the next rebuild.
 
 use std::collections::{BTreeMap, BTreeSet};
 

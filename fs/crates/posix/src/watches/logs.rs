@@ -4,7 +4,9 @@
 //! prompt. For a log, that would be several commits a second: one in every round of the *announcer*, the
 //! thread that makes the events. So this table counts the commits in a row during which a file was open or
 //! has grown. After a few, the file counts as a log: its writer's node commits as seldom as usual, and
-//! watchers get an event only every few seconds. The first writes and the close of a log stay prompt.
+//! watchers get an event only every few seconds. The first writes and the close of a log stay prompt. A wrong
+//! guess only delays events or costs commits: the announcer keeps the events that may not be made yet, and
+//! makes them later.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,8 +19,9 @@ const OPEN_COMMITS: u32 = 2;
 /// A file that is closed between its writes is a log after this many commits. PHP opens its log for each
 /// line. The number is higher, because a configuration file can also grow several times in a row.
 const REOPENED_COMMITS: u32 = 16;
-/// The pause between a log's events. Each event needs the file's lease, for which the writer's node must
-/// commit. So events should not come more often than that node commits anyway.
+/// The pause between a log's events. Each event needs the file's current size, and so its *lease*, the
+/// permission to use the file. The writer's node must commit before it gives that up. So events should not
+/// come more often than that node commits anyway.
 const LOG_EVENT_PAUSE: Duration = Duration::from_secs(5);
 /// After this time without uncommitted bytes, the next write counts as the first.
 const LOG_QUIET_TIME: Duration = Duration::from_secs(5);

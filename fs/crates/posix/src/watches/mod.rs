@@ -4,7 +4,8 @@
 //! of the daemon *replays* each change of another node as a system call on this mount: a mkdir, an unlink, a
 //! rename. The daemon recognises that process, and confirms its calls without changing anything. The kernel
 //! then notifies the watchers as usual. Where a call needs an inode that does not exist any more, or must not
-//! disturb the real one, the daemon invents a *phantom* inode for it.
+//! disturb the real one, the daemon invents a *phantom* inode for it. The kernel may cache no invented
+//! answer, so every other application asks again, and gets the truth.
 //!
 //! The same process keeps the kernel's cached names right: it moves renamed directories, and evicts the names
 //! of removed files. That happens even without watchers.
@@ -91,7 +92,8 @@ pub enum Replay {
     ClosePhantom(EntryPath),
     /// Makes the kernel ask for a name that it has cached.
     Revalidate(EntryPath),
-    /// Makes the kernel drop a cached name of an orphan. The orphan's watchers get IN_DELETE_SELF.
+    /// Makes the kernel drop a cached name of an orphan, a file that has lost its last name. The orphan's
+    /// watchers get IN_DELETE_SELF.
     Evict(Ino),
     /// Makes the kernel drop the unused names below a removed directory. A name that was in use when the
     /// directory lost its own stays cached, and no path leads to it. So the directory gets a name for one

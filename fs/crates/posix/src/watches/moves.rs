@@ -10,6 +10,10 @@
 //! A directory can also be in the way: of another directory's move, or of a replayed call that needs an
 //! invented answer for its name. It is then *parked* for a moment: the process looks up a temporary name, for
 //! which the daemon returns that directory. A lookup of the real name puts it back.
+//!
+//! This protects the mounts only from that process. If an application looks up the old name before the kernel
+//! has followed, it learns that the name is gone, and the kernel drops it. Moves beyond [`CHANGES_MAX`]
+//! waiting ones are not followed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

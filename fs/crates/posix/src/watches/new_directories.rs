@@ -7,7 +7,8 @@
 //!
 //! Later changes of the same inodes and names wait as well, so that they keep their order. At the end of each
 //! of the announcer's rounds, the held changes return to the front of its queue, and the next round decides
-//! again.
+//! again. No change is held for ever, because the first held one always waits for a directory that has a
+//! deadline. A watcher that is slower than that misses the first events, as it would on a local disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -66,7 +67,7 @@ impl NewDirectories {
             return Some(change);
         }
 
-        // Later changes of a watched parent itself, such as its removal, must also stay behind this one.
+        // Later changes of a watched parent itself, such as its removal, must also come after this one.
         let watched_parents = change
             .paths()
             .map(|path| path.parent)

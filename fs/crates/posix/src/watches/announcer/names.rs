@@ -6,6 +6,10 @@
 //! announcer therefore leaves out the part of a change that a local call has overtaken. If it notices that
 //! only after the event, or cannot make the event, it announces the name's present state. So the last event
 //! of a name agrees with the directory.
+//!
+//! The announcer recognises a local call by elimination: the metadata differs from what the change has left,
+//! and no later change of another node explains that. So it must know all such changes that the metadata
+//! shows, and `comes_later` waits until a log entry that is just being applied has reached the queue.
 
 use libc::{IN_ATTRIB, IN_CLOSE_WRITE};
 use raftstore::kv::KvError;
@@ -17,7 +21,8 @@ use crate::watches::changes::{CommittedChange, NameChange};
 
 impl Announcer {
     /// Announces one change. `by` is the session of the node that has made it. Events that are *owed* here
-    /// are made later, when the announcer finds them due. `later` is the rest of the present batch.
+    /// are only noted. The announcer makes them later, when it finds them due. `later` is the rest of the
+    /// present batch.
     pub(super) fn announce_name(
         &mut self,
         mut name: NameChange,
