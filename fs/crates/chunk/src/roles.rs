@@ -11,7 +11,8 @@ use raftstore::kv::KvError;
 use raftstore::meta::record_names::NODES_WITHOUT_DATA;
 use raftstore::meta::{NodeId, Op, Reader, SharedRecord};
 
-/// A cluster that has nodes without data needs this many nodes with data.
+/// A cluster that has nodes without data needs this many nodes with data. The leader checks that before it
+/// changes the setting. This file does not.
 pub const DATA_NODES_MIN: usize = 2;
 
 /// The names in the setting. They may include those of removed nodes.
@@ -39,8 +40,9 @@ pub fn nodes_without_data(reader: &Reader) -> Result<BTreeSet<NodeId>, KvError> 
         .collect())
 }
 
-/// The op (a change for the Raft log) that sets whether the node `name` keeps data. It is refused if another
-/// writer changes the record first. `None` if the setting says so already.
+/// The op (a change for the Raft log) that sets whether the node `name` keeps data. The op carries the
+/// record's next version, and the state machine refuses it if another writer has stored that version first.
+/// So of two concurrent changes, neither can silently undo the other. `None` if the setting says so already.
 pub fn set_keeps_data(reader: &Reader, name: &str, keeps_data: bool) -> Result<Option<Op>, KvError> {
     let record = reader.shared_record(NODES_WITHOUT_DATA)?;
     let mut names = names_in(&record);

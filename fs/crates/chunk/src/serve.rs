@@ -5,11 +5,16 @@
 //!   durable.
 //! - *get* returns verified bytes of this node's own copy. It never asks a third node: the caller does that.
 //! - *has* tells which chunks this node has. The caller may then drop its own copies, so this node promises
-//!   to keep those that it names for a while (`promises.rs`).
+//!   to keep those that it names for a while (`promises.rs`). Without that promise, two nodes could each drop
+//!   a copy because the other has one.
 //!
 //! A chunk's *replicas* are the nodes that should store it. Another node may keep a *handoff copy* in place
 //! of one that is full or away. A *payload* is the data of a small write in a Raft log entry. It counts as a
 //! chunk, and is usually in the *journal*, the files of that log.
+//!
+//! A caller may repeat each request after a lost answer. A chunk's name is never used for other bytes, and
+//! the store writes nothing if it has a good copy already. A put that fails can still leave copies behind.
+//! Each node drops those later by itself, once no file can refer to the chunk any more.
 
 use std::sync::Arc;
 
@@ -29,7 +34,8 @@ type StoredNodes = Result<Vec<NodeId>, TransportError>;
 impl ChunkReplicator {
     /// Stores a chunk here, and at the same time passes it on along `chain`. A node that fails is skipped.
     /// Returns the nodes that have the chunk on their device, as soon as there are `enough` (0: all), or all
-    /// have been tried. If a node is late, the answer reports fewer, so that the writer can ask a handoff node.
+    /// have been tried. If a node is late, the answer reports fewer, so that the writer can ask another node
+    /// for a handoff copy.
     ///
     /// # Errors
     /// If no node could store the chunk.
@@ -106,6 +112,8 @@ impl ChunkReplicator {
             }
         }
 
+        // The unfinished copies go on if memory allows, and are cancelled otherwise. The answer names none of
+        // them, so the writer does not count on them.
         self.finish_in_background(copies, len);
         if durable.is_empty() {
             Err(failure)
@@ -172,6 +180,8 @@ impl ChunkReplicator {
         let present = move || {
             let mut present = Vec::new();
             for id in ids {
+                // `make` checks and promises under the lock that the drop of a surplus copy takes, too. So no
+                // such drop can come between the two.
                 let here = replicator.promises.make(id, || replicator.store.is_good(id))
                     || match id.payload_index() {
                         Some(index) => {

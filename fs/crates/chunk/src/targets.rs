@@ -2,16 +2,22 @@
 //! attempt, so a long write follows changes of the cluster.
 //!
 //! A chunk is durable when as many devices have it as make a majority of Raft's voters: two of three, or
-//! three of five. So it survives as many failures as the Raft log does. `durable_copies` has the two cases
-//! that need more.
+//! three of five. So it survives as many failures as the Raft log does. Two cases need more: a chunk with
+//! more replicas than there are voters needs a majority of its replicas, and a cluster that would need only
+//! one copy needs two if it has a node without data.
 //!
 //! The writer prefers the chunk's *replicas*, the nodes that the leader has chosen to store it. If too few of
-//! them are able to store it, other nodes take *handoff copies*, which count just as much:
+//! them are able to store it, other nodes take *handoff copies*, which count just as much. A node keeps such
+//! a copy until all replicas have confirmed theirs, and a reader that finds nothing on the replicas asks all
+//! other nodes. Two rules limit the choice:
 //!
 //! - A *temporary* node takes none. It stands in for a node whose device has failed, and has its store in
 //!   memory. Nor does a node that is leaving.
 //! - Nodes that are set to keep no data (*witnesses*, which vote, and *workers*) are asked last, because
 //!   their devices are small.
+//!
+//! A *silent* node has recently failed to store a copy, or seems unreachable or very slow. That guess only
+//! moves the node to the end of the order, and never lowers the number of copies.
 
 use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, NodeId};

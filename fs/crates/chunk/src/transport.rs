@@ -2,6 +2,9 @@
 //!
 //! The crate `cluster` implements them with gRPC, which this crate thus need not know. On the other node,
 //! `serve.rs` answers them.
+//!
+//! After an error, the caller cannot know whether the other node has done the request. It may repeat each
+//! one: a chunk's name is never used for other bytes, so a second put stores the same chunk or nothing.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -31,7 +34,7 @@ pub enum TransportError {
 pub trait ChunkTransport: Send + Sync + 'static {
     /// Stores a chunk on `to`, which passes it on along `chain`. Returns the nodes that made it durable, as
     /// soon as there are `enough` (0: all). It returns fewer if the others have failed or are late. The rest
-    /// of the chain gets the chunk afterwards.
+    /// of the chain usually gets the chunk afterwards, but the caller may count only on the returned nodes.
     async fn put(
         &self,
         to: NodeId,

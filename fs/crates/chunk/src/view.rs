@@ -8,8 +8,9 @@
 //! Raft log, that refers to it. So the chunk must also be *settled*: its writer's *session* (that node's
 //! connection to the cluster) has ended, or has promised that no later op will be the first to refer to it. A
 //! session numbers its chunks in order, and makes that promise for all numbers below its *chunk low
-//! watermark*. A settled chunk without references is dead for good. So the verdict is safe even on a node
-//! that lags behind the log.
+//! watermark*. A settled chunk can gain a reference only as a copy of one that exists, as in a clone. So a
+//! settled chunk without references is dead for good. The verdict is safe even on a node that lags behind the
+//! log: its state is one that all nodes have passed through, and what was dead then is still dead.
 //!
 //! A *log payload* is the data of a small write in a log entry. It counts as a chunk, named by its log index.
 
@@ -30,7 +31,8 @@ pub(super) const PAGE_EXTENTS: usize = 1024;
 ///
 /// Each call may show a later state than the one before, never an earlier one.
 pub trait StateView: Send + Sync + 'static {
-    /// Index of the last applied log entry. Later calls reflect it.
+    /// Index of the last applied log entry. Later calls reflect it. The store announces an index only after
+    /// readers can see that entry's changes.
     fn applied(&self) -> u64;
     /// Nodes that should store a placement group's chunks: those that the leader has chosen, otherwise the
     /// first nodes of the cluster.
@@ -74,7 +76,8 @@ pub trait StateView: Send + Sync + 'static {
     /// Visits the extents that lie in `chunks`, each with its file, its chunk and its offset there.
     ///
     /// No table leads from a chunk to its extents, only to its files. So this reads all extents of those
-    /// files, and callers ask about many chunks at once.
+    /// files, and callers ask about many chunks at once. The reads do not share one state, so a file that
+    /// changes meanwhile can be seen in part.
     fn visit_extents(
         &self,
         chunks: &BTreeSet<ChunkId>,

@@ -12,6 +12,10 @@
 //! and replaced by a request for a *walk*: a pass over all chunks, which covers the forgotten ones. Events
 //! that can concern any chunk, such as a new *placement* (which nodes store which chunks), request a walk
 //! too. The loops check each chunk against the metadata before they act, so a needless entry does no harm.
+//!
+//! No change falls between an event and a walk. The metadata store calls the watcher only once readers see
+//! the entry's changes, so a walk that begins after the request finds them. The queues are only in memory,
+//! and each loop makes a walk after a start, which covers what a crash has lost.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
@@ -222,7 +226,7 @@ impl ChunkWatcher {
         self.pending().added_at
     }
 
-    /// Whether some new chunks exist of which repair does not know yet if this node lacks them.
+    /// Whether repair has yet to check if this node lacks some new chunks.
     pub(super) fn has_unchecked(&self) -> bool {
         self.pending().has_unchecked
     }

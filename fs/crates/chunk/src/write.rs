@@ -4,15 +4,20 @@
 //! and the *cleaner*, which empties partly overwritten chunks.
 //!
 //! A chunk's name decides which nodes should store it, its *replicas*. So the write prefers a name whose
-//! replicas answer. It then repeats attempts (`replication.rs`) until enough nodes have the chunk on their
-//! device. It returns at that moment, so the slowest replica delays no application. Only the cleaner waits
+//! replicas answer. It then repeats attempts (`replication.rs`) until as many nodes have synced the chunk as
+//! make a majority of Raft's voters, or more. So the chunk survives as many failures as the log entry that
+//! will refer to it. All attempts send the same name and bytes, and a node that has them already stores
+//! nothing. It returns at that moment, so the slowest replica delays no application. Only the cleaner waits
 //! for the other copies, for a limited time. The remaining copies finish in the background, or the replicas
 //! fetch them later (*repair*).
 //!
 //! - The write has no timeout. It waits while too few nodes can be reached, and fails only if nodes refuse
 //!   the chunk or this node has a fault.
 //! - The caller gets a guard with the chunk's name. While the guard lives, and the writer's session (its
-//!   connection to the cluster) lasts, no node drops the chunk for lack of a reference (`ids.rs`).
+//!   connection to the cluster) lasts, no node drops the chunk for lack of a reference (`ids.rs`). If the
+//!   guard or the session ends and no file refers to the chunk, as after a failed or cancelled write, the
+//!   nodes drop its copies. The state machine refuses the changes of an ended session, so a late change
+//!   cannot refer to such a chunk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

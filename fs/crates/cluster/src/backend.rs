@@ -4,9 +4,12 @@
 //! files that this node has leased. Here, each kind of call goes its own way:
 //!
 //! - A change goes to the [`Proposer`], which returns once the change is committed and this node has applied
-//!   it. So `sync` has nothing left to write.
+//!   it. So `sync` has nothing left to write. The proposer repeats a change after a lost answer with the same
+//!   sequence number, and the state machine applies it only once.
 //! - A read uses this node's copy of the metadata. Before it, `refresh` asks the leader for Raft's read
-//!   index, and waits until this node has applied the log that far. That makes the read linearizable.
+//!   index, and waits until this node has applied the log that far. The leader names that index only after a
+//!   majority has confirmed that it still leads, and it covers every change that was answered before. That
+//!   makes the read linearizable.
 //! - File data goes to the [`ChunkReplicator`], which stores it on several nodes as immutable chunks.
 //!
 //! The rest of the file is about free space. Each node reports its device with its *keep-alives*, the message
@@ -14,6 +17,10 @@
 //! old. [`NodeBackend::space_model`] corrects them by what this node has seen since. Overwritten data stays
 //! on the devices as *garbage* until the *cleaner* frees it. So writers slow down when they would outrun the
 //! cleaner, and a chunk that the devices refuse waits for the cleaner before it fails with ENOSPC.
+//!
+//! The corrected figures are only estimates, and steer `df` and the admission and rate of writes. Each store
+//! checks its device's real free space before it takes a chunk, and a part of each device is held in reserve
+//! for the writes that were accepted on a wrong estimate.
 
 use std::cell::Cell;
 use std::sync::{Arc, OnceLock};
@@ -68,7 +75,8 @@ pub struct NodeBackend {
     write_limiter: WriteRateLimiter,
     /// Also limits the writes that replace bytes. Only these make garbage, so their limit can be lower.
     overwrite_limiter: WriteRateLimiter,
-    /// Lets concurrent reads share one request for the read index.
+    /// Lets concurrent reads share one request for the read index. A read only joins a request that is sent
+    /// after the read began, because an earlier one could miss a change.
     reads: Coalescer<Result<u64, WireError>>,
 }
 
@@ -315,6 +323,8 @@ impl Backend for NodeBackend {
 
         let begun = Instant::now();
         loop {
+            // Each attempt gives the chunk a new name. No file refers to the copies that a refused attempt
+            // has left, so the nodes drop them later.
             match self.chunks.write(&namer, data.clone()).await {
                 Err(BackendError::NoSpace) if self.may_get_space(begun.elapsed())? => {
                     tokio::time::sleep(CLEANER_WAIT_STEP).await;
@@ -377,6 +387,8 @@ impl Backend for NodeBackend {
     }
 
     async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
+        // The other nodes may have dropped the chunk because of an entry that this node has not applied. So
+        // if no node has it, the read awaits `caught_up` before it decides whether the chunk is lost.
         self.chunks
             .read_for_application(id, offset, len, self.caught_up())
             .await

@@ -13,6 +13,10 @@
 //! its state as damaged, and its next start replaces the state with a peer's. The exception is a node that
 //! has repaired its store too often lately: it only reports the difference. Only checksums of the same log
 //! entry, from binaries of the same version, are compared.
+//!
+//! At most one checksum of an entry can have more than half of the members, so the nodes that have it never
+//! give their state up because of that entry. Without such a majority, as with two nodes, nobody can tell
+//! which state is right, and all keep theirs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -142,7 +146,9 @@ impl MetaChecksums {
         }
     }
 
-    /// Computes the checksum of each checkpoint that this node applies.
+    /// Computes the checksums of the checkpoints that this node applies. A checkpoint is a fixed view of the
+    /// state, so the entries that are applied during the slow read do not change its sum. A checkpoint that
+    /// comes while this loop is busy is skipped.
     async fn compute_sums(&self, parts: &ChecksumParts) {
         let mut device_read_at: Option<Instant> = None;
         loop {

@@ -7,6 +7,10 @@
 //! So callers wait in a queue. A task takes all callers from the queue, only then sends one question, and
 //! gives each of them the answer. The invariant: **a caller only gets the answer to a question that was sent
 //! after its call began.**
+//!
+//! Answers may arrive in any order, because each goes only to the callers of its own question. A caller that
+//! gives up cancels nothing for the others, since each question runs in a task of its own. A full queue makes
+//! further callers wait.
 
 use std::future::Future;
 use std::sync::Arc;

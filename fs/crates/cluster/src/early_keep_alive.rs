@@ -10,7 +10,8 @@
 //! daemon's *clean* leases, those without uncommitted changes, so that other nodes need not wait for these
 //! files. It does so by reporting only the other, *dirty* leases to the leader.
 //!
-//! - These keep-alives preserve the session, but do not extend its leases.
+//! - These keep-alives preserve the session, but do not extend its leases, because the task passes no answer
+//!   on to the mount. So the last daemon's leases end at the moment that it has recorded.
 //! - No lease is given up while the kernel may still answer from what it has cached under that lease.
 //! - A start that hangs must not keep its locks for ever. So the keep-alives pause when the process has done
 //!   almost no I/O for [`START_STALL_MAX`]. A long replay of the log does I/O, and keeps the session.
@@ -98,6 +99,9 @@ pub(super) fn leases_to_report(leases: &EarlierLeases, clock: &dyn Clock) -> Opt
         return None;
     }
 
+    // `keep_only_dirty` erases the clean leases from the records that outlive this daemon, before any report
+    // leaves. So neither this daemon's mount nor a later daemon can use a lease that the leader has given
+    // away.
     Some(leases.keep_only_dirty()?.iter().map(Lease::logged).collect())
 }
 

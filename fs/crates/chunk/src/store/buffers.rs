@@ -1,6 +1,10 @@
 //! Reuses memory for large reads of chunks, the pieces of file data of at most 1 MiB. A new buffer must be
 //! zeroed before a read fills it, and reuse avoids that: sequential reads reach 3,000 to 3,600 MiB/s instead
 //! of 2,100 to 3,100.
+//!
+//! A buffer returns to the pool only when its last user has dropped it, so no two reads share one. A reused
+//! buffer still has the bytes of another file. These never reach a reader, because `record_read.rs` hands a
+//! buffer out only after the device or the decoder has filled all of it.
 
 use std::sync::Arc;
 

@@ -9,8 +9,9 @@
 //! displace other files on all nodes, and the kernel would have to find a new page for each block. So the
 //! chunks that other nodes send, and the copies that this node makes to repair or to free space, share a
 //! budget: a token bucket of 16 MiB that refills in 16 s. After each sync, the store's writer evicts the
-//! chunks that do not fit. So every node reads a small upload from memory, and a large copy fills only one
-//! node's cache.
+//! chunks that do not fit. So a node that stores a small upload can read it from memory, and a large copy
+//! fills only one node's cache. An evicted chunk is durable already, so a wrong choice costs only a read of
+//! the device.
 
 use std::time::Duration;
 

@@ -12,7 +12,8 @@ use raftstore::meta::ChunkId;
 
 use super::index::Location;
 
-/// The consecutive ids that share a bucket. A larger bucket would make each removal move more memory.
+/// The consecutive ids that share a bucket. Their offsets must fit into 16 bits. A larger bucket would also
+/// make each removal move more memory.
 const BUCKET_CHUNKS_MAX: u64 = 4096;
 
 #[derive(Debug, Default)]
@@ -102,7 +103,8 @@ impl ChunkMap {
         Some(location)
     }
 
-    /// The chunks after `after`, or all, in order.
+    /// The chunks after `after`, or all, in order. Each bucket covers a range of ids of its own, so the order
+    /// of the buckets, and of the offsets within each, is the order of the ids.
     pub(super) fn after(&self, after: Option<ChunkId>) -> impl Iterator<Item = (ChunkId, Location)> {
         let from = after.map_or(ChunkId { session: 0, seq: 0 }, |id| split(id).0);
         self.buckets.range(from..).flat_map(move |(first, bucket)| {

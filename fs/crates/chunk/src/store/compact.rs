@@ -11,8 +11,11 @@
 //!
 //! - The index points to a chunk's new record only once that is durable, and only if the chunk is still at
 //!   its old place. The old pack is removed when the index has no chunk in it. So a crash at worst leaves a
-//!   chunk twice.
-//! - Each chunk is verified when it is read. A damaged one stays where it is, and is reported for repair.
+//!   chunk twice. Both records then have the same bytes, and the next start takes the later one.
+//! - A reader that has looked up the old record either has its pack open, and can finish, or fails and looks
+//!   the chunk up again.
+//! - Compaction verifies each chunk before it copies it, so damage never gets a new, valid checksum. A
+//!   damaged chunk stays where it is, and is reported for repair.
 //! - A pack whose chunks the cleaner will probably empty waits for the cleaner, so that its bytes move only
 //!   once. The exception is an *exhausted* device, which has hardly any space left.
 
@@ -51,7 +54,8 @@ pub(super) struct Compaction {
     stuck: HashMap<u32, u32>,
     /// The pack that is being emptied.
     pack: u32,
-    /// The chunks that are still to be moved to another pack.
+    /// The chunks that are still to be moved to another pack. An outdated entry does no harm, because the
+    /// store's writer checks each move against the index.
     left: VecDeque<(ChunkId, Location)>,
 }
 

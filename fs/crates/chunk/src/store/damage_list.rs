@@ -8,6 +8,10 @@
 //! An entry names the chunk and the position of its record. A repair writes a new record elsewhere, so the
 //! old entry loses its effect, and the list need not be saved for that. A list that is damaged itself is
 //! ignored. `docs/FORMAT.md` has the layout.
+//!
+//! No read depends on the list, because each read verifies its bytes. A lost entry only delays a repair, and
+//! a wrong one causes a needless repair. A save replaces the file atomically, so a crash leaves the old list
+//! or the new one.
 
 use std::io;
 

@@ -2,8 +2,8 @@
 //!
 //! A *pack* is a large, numbered, append-only file that holds many chunks. A store may have thousands, so
 //! only the most recently used ones stay open. Handles are shared, so a reader can finish although its pack
-//! has left the cache or has been removed. A running store never uses a pack's number twice, so a cached
-//! handle is never that of another pack.
+//! has left this *cache* of open packs, or has been removed. A running store never uses a pack's number
+//! twice, so a cached handle is never that of another pack.
 //!
 //! A *note* is a small file beside the packs, such as the list of damaged chunks or the progress of scrubbing
 //! (the regular read of all chunks). A note is either replaced atomically and durably, or overwritten without
@@ -158,7 +158,9 @@ impl PackFiles {
     /// used one. `removals_before` is the count of removals from before the open.
     fn remember(&self, pack: u32, file: Arc<dyn DiskFile>, removals_before: u64) {
         let mut open = self.open.lock();
-        // This very pack may have been removed, and a cached handle would keep its space in use.
+        // This very pack may have been removed, and a cached handle would keep its space in use. The count
+        // does not tell which pack has gone, so any removal prevents the caching. That costs only another
+        // open.
         if self.removals.load(Ordering::Acquire) != removals_before {
             return;
         }

@@ -14,10 +14,12 @@
 //! a header that covers the blocks of a record that a power cut has torn.
 //!
 //! - A header has a checksum for each block of its body, so a reader verifies only the blocks that it needs.
+//!   The header's own checksum covers these, and the chunk's name.
 //! - A header names its own cluster, pack and block, and is valid only there. So recovery can search for
 //!   headers block by block, even if a chunk contains a copy of a pack.
-//! - A header says up to which block the pack was durable when it was written. Recovery tells torn writes
-//!   from later damage by that mark.
+//! - A header says up to which block the pack was durable when it was written. A power cut cannot tear what
+//!   was durable, so recovery takes a bad record below that mark for damage, and one beyond it for a torn
+//!   write.
 //! - The decoders take any bytes from the device, and reject damaged ones without a panic.
 //!   [`decode_directory`] also takes a header, which must be one that [`decode_directory_header`] has
 //!   accepted.
@@ -450,6 +452,7 @@ pub fn encode_directory(
     for entry in entries {
         body.extend_from_slice(&entry.id.session.to_le_bytes());
         body.extend_from_slice(&entry.id.seq.to_le_bytes());
+        // The cast loses nothing, because no record begins at or after `PACK_BLOCKS_MAX`.
         body.extend_from_slice(&(entry.block as u16).to_le_bytes());
         body.extend_from_slice(&[entry.size.saved_blocks, entry.size.uneven_blocks]);
         body.extend_from_slice(&entry.size.len.to_le_bytes());

@@ -7,9 +7,14 @@
 //! tells which frames are raw.
 //!
 //! The table also records how unevenly the frames have shrunk: the sum of the bytes by which frames exceed
-//! the size that they would have at the chunk's mean ratio. Any part of the chunk takes at most its share of
-//! the body plus that sum. The store needs this bound for the part that files still use, because it knows
-//! only how large that part is, not where it lies. `docs/FORMAT.md` has the layout.
+//! the size that they would have at the chunk's mean ratio. Any set of frames takes at most its share of the
+//! body plus that sum, because at worst it has all the frames that exceed their share. For a part that cuts
+//! through frames, the bound is only approximate. The store needs this bound for the part that files still
+//! use, because it knows only how large that part is, not where it lies. `docs/FORMAT.md` has the layout.
+//!
+//! Frames have no checksums of their own. Before a reader decodes any, it has verified the record's
+//! checksums, which cover the table and the stored bytes. The table has then also passed
+//! [`FrameTable::fits`], so the ranges that are computed from it lie within the body.
 
 use std::ops::Range;
 

@@ -28,9 +28,11 @@
 //! | exclusive locks | | 8 MiB |
 //!
 //! Small writes travel in the log, and the *merger* later moves them from the journal into chunks. The three
-//! lines for new chunks (accepted writes, merger, cleaner) count only bytes that are really available
-//! (`kept_bytes`). The other lines count garbage as free. Removals never stop at such a line, nor does
-//! compaction, which moves whole chunks out of nearly dead packs.
+//! limits for new chunks (accepted writes, merger, cleaner) count only bytes that are really available
+//! (`kept_bytes`), and the store checks them against its device before it writes a chunk. So a stale report
+//! or a wrong count of garbage cannot let new chunks take the space below them. The other limits count
+//! garbage as free. Removals have no such limit, nor has compaction, which moves whole chunks out of nearly
+//! dead packs.
 //!
 //! # Urgency
 //!
@@ -218,7 +220,7 @@ impl StoreOptions {
             // Always less than the reserve, so that an accepted write can still be stored after the journal
             // has grown.
             ChunkOrigin::Application => (self.reserve_share_bytes(space) / 2).max(self.reserve_bytes / 4 * 3),
-            // Halfway between the lines of small files and of the cleaner. The merger must be able to store
+            // Halfway between the limits of small files and of the cleaner. The merger must be able to store
             // the small files that were accepted, and must leave the cleaner space of its own.
             ChunkOrigin::Journal => upkeep_bytes.midpoint(self.kept_bytes(space, ChunkOrigin::Cleaner)),
             // About one pack stays free for the journal and for compaction, which frees nothing until it has

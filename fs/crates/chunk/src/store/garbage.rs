@@ -19,7 +19,8 @@
 //! *Spare* bytes are those that the device has available above its reserve (`free_space.rs`).
 //!
 //! The counts are only in memory, and may be out of date. They steer the cleaner and `df`, but no chunk is
-//! deleted because of them.
+//! deleted because of them. The background work drops a chunk only after it has read from the replicated
+//! metadata that no file needs this copy.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -147,6 +148,8 @@ impl ChunkStore {
 
     /// Counts the chunks that lost their last reference up to `log_index` as garbage.
     pub(crate) fn set_unreferenced(&self, chunks: &[ChunkId], log_index: u64) {
+        // The lock of `news` is held until both the counts and the list have changed. So `garbage_log_index`
+        // never names an entry whose garbage the counts still lack.
         let freed = &mut self.shared.news.lock().freed;
         let bytes = chunks.iter().map(|id| self.set_used_bytes(*id, 0)).sum();
         if freed.len() >= FREED_ENTRIES_MAX {
@@ -170,7 +173,8 @@ impl ChunkStore {
             .map_or(0, |freed| freed.log_index)
     }
 
-    /// Bytes of the chunks that lost their last reference in the last seconds, and after `log_index`.
+    /// Bytes of the chunks that lost their last reference in the last seconds, and after `log_index`. The
+    /// caller passes the `garbage_log_index` of a report, and so gets the garbage that the report lacks.
     #[must_use]
     pub fn bytes_freed_after(&self, log_index: u64) -> u64 {
         let is_later =

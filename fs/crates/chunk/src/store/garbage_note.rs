@@ -6,8 +6,8 @@
 //! next daemon reports this *inherited* total for as long as its own count is lower and incomplete.
 //!
 //! The note also has the size of all packs (the files of chunks) at that time. Packs shrink only when garbage
-//! is freed, so any shrinking since then is subtracted. A wrong or lost note only makes `df` wrong for a
-//! while.
+//! is freed, so any shrinking since then is subtracted. No chunk is deleted because of the note. A wrong or
+//! lost one only makes the reported free space wrong, until the new daemon has finished its count.
 
 use super::ChunkStore;
 use super::files::PackFiles;

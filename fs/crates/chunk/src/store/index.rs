@@ -3,12 +3,17 @@
 //! A chunk is a piece of file data of at most 1 MiB, or 256 blocks of 4 KiB. It is stored as a *record*, a
 //! header block and a body, in a *pack*, a large append-only file. The index maps each chunk to the
 //! [`Location`] of its record (always named `at` here), and has sums for each [`Pack`]. It is only in memory.
-//! A start rebuilds the locations from the packs, and the background work then counts the garbage again.
+//! A start rebuilds the locations from the packs, and the background work then counts the garbage again. One
+//! mutex guards the index, and nobody holds it while reading a record. So the methods that record the result
+//! of such a read, a measurement or damage, first check that the result still fits the chunk's present
+//! record.
 //!
 //! # What the data depends on
 //!
 //! A record is *live* while the index points to it, whether files use its bytes or not. A pack is deleted
-//! only if it is *sealed* (it takes no more records) and has no live record, by two separate counts. The
+//! only if it is *sealed* (it takes no more records) and has no live record. The index counts a pack's live
+//! blocks and its live chunks separately, and asserts that both are 0. Such a pack cannot come to life again,
+//! because the store's writer marks a pack as sealed only after its last records are in the index. The
 //! figures below never delete anything. They only steer `df` and the *cleaner*, which frees garbage by
 //! copying the used bytes of a chunk into a new one.
 //!
@@ -53,7 +58,9 @@ use super::garbage::NEGLIGIBLE_GARBAGE_DIVISOR;
 
 /// Set in `Location::len_and_marks` once a read found damage.
 const DAMAGED: u32 = 1 << 31;
-/// The bits of `Location::len_and_marks` that hold the number of unused blocks. The length is below them.
+/// The bits of `Location::len_and_marks` that hold the number of unused blocks. The length is below them. The
+/// fields cannot overlap: a length of up to 1 MiB needs 21 bits, at most 257 unused blocks fit into the next
+/// 10, and [`DAMAGED`] is the last.
 const UNUSED: u32 = 0x3ff << UNUSED_SHIFT;
 const UNUSED_SHIFT: u32 = CHUNK_BYTES_MAX.ilog2() + 1;
 

@@ -6,7 +6,8 @@
 //! the applications' bytes.
 //!
 //! Both are estimates. The store's writer adds each new chunk, but no copy of an old one that it repairs or
-//! moves. Only the last 1,024 chunks are kept.
+//! moves. Only the last 1,024 chunks are kept, so the intake can be too low. Even then, new chunks cannot
+//! overfill a device, because each store checks its real free space before it writes one.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -120,6 +120,9 @@ impl ChunkStore {
         let garbage_blocks = body.saturating_sub(used);
 
         let mut index = self.shared.index();
+        // No lock was held during the measurement, so the chunk may have changed. The index gets the counts
+        // from the start, and ignores the result if more of the chunk is in use by now, or if the result does
+        // not fit the chunk's present record.
         match chunk.shadow {
             Some(shadow) => index
                 .change()

@@ -6,17 +6,23 @@
 //! index from the packs. The store never reads the metadata and never calls another node. Its callers tell it
 //! which chunks to drop, and how many bytes of each the files use.
 //!
-//! Deletions are not recorded, because the replicated metadata says which chunks are in use. If a crash
+//! Deletions are not recorded, because the replicated metadata says which chunks the files need. If a crash
 //! brings a deleted chunk back, the background work drops it again (`maintenance/reclaim.rs`). A pack's file
-//! is removed once no chunk in it is in use, and [`ChunkStore::compact_step`] copies the last chunks out of
-//! mostly dead packs. The store punches no holes, since an SD card's own flash layer gains nothing from them.
+//! is removed once it is sealed and the index has no chunk in it, and [`ChunkStore::compact_step`] copies the
+//! last chunks out of mostly dead packs. The store punches no holes, since an SD card's own flash layer gains
+//! nothing from them.
 //!
 //! # Invariants
 //!
-//! - A chunk enters the index, and its put returns, only after it is durable.
-//! - Each read verifies the checksums of its blocks. [`ChunkStore::read`] marks a bad copy as damaged, until
+//! - A chunk enters the index, and its put returns, only after it is durable. After a crash, the start syncs
+//!   the records that it finds, or else marks them as damaged (`recover.rs`). So a put that finds a good copy
+//!   in the index may succeed at once. It need not compare the bytes, because no writer uses a chunk's name
+//!   for other bytes.
+//! - A record never changes once the index points to it, so reads take no lock while they use the device.
+//!   Each read verifies the checksums of its blocks. [`ChunkStore::read`] marks a bad copy as damaged, until
 //!   a put replaces it.
-//! - After a failed write or sync, the store is *poisoned*: it still reads, but writes nothing more. The
+//! - After a failed write or sync, the store is *poisoned*: it still reads, but writes no further chunk,
+//!   because Linux may have dropped the unwritten bytes, and would report the next sync as a success. The
 //!   exception is a write that finds the device full, which only fails its chunk.
 //!
 //! # Files
@@ -500,8 +506,8 @@ impl ChunkStore {
         self.shared.index().after(after, chunks_max)
     }
 
-    /// Drops a chunk. Returns whether there was one. Deletions are not recorded, so a crash may bring it
-    /// back.
+    /// Drops a chunk. Returns whether there was one. The store checks nothing, so the caller must know that
+    /// this copy is no longer needed. Deletions are not recorded, so a restart may bring the chunk back.
     pub fn remove(&self, id: ChunkId) -> bool {
         let mut locked = self.shared.index();
         let mut index = locked.change();

@@ -76,6 +76,8 @@ impl ChunkStore {
                 }
             }
         }
+        // The requests above are only hints. This read looks the chunk up again and verifies it, so it does
+        // no harm if they have failed, or if the chunk has moved meanwhile.
         self.read(id, offset, len)
     }
 

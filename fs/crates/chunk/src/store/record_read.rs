@@ -11,6 +11,10 @@
 //! - Checksums cover the stored bytes, and are verified before any decoding.
 //! - An I/O error, a wrong checksum and an undecodable frame all end in [`BadBlocks`]. The caller decides
 //!   whether that marks the copy as damaged.
+//!
+//! A read holds no lock, and its [`Location`] may be out of date. That is safe, because a record never
+//! changes once the index points to it, and an open pack stays readable after its removal. If the pack is
+//! gone before the read opens it, the read fails, and the caller looks the chunk up again.
 
 use std::ops::Range;
 use std::sync::Arc;

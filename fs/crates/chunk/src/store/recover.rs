@@ -1,12 +1,15 @@
 //! Rebuilds the index when a store is opened, also after a crash or a power cut.
 //!
 //! Chunks are *records* in append-only files, the *packs*. A *sealed* pack ends with a directory, so one read
-//! usually lists its chunks. A pack without a readable directory is scanned from header to header.
+//! usually lists its chunks. A pack without a readable directory is scanned from header to header. Bytes
+//! inside a chunk cannot pass for a header, even if they are a copy of a pack, because a header is valid only
+//! in the cluster, pack and block that it names.
 //!
 //! The difficulty is to tell a torn write, which is harmless, from damage, which needs repair. The writer
 //! syncs each pack before it begins the next, so only the newest pack can have unfinished writes. Each record
-//! there says up to which block its pack was durable when the record was written. Recovery takes the highest
-//! such *mark* (`durable_to`):
+//! there says up to which block its pack was durable when the record was written. The writer raises that
+//! figure only after a successful sync, so it is true even in a record that was never synced itself. Recovery
+//! takes the highest such *mark* (`durable_to`):
 //!
 //! - Beyond the mark, it verifies each record in full, and drops the incomplete ones without counting them as
 //!   damage. A write that a power cut has torn was never acknowledged. The last acknowledged records are
@@ -20,7 +23,9 @@
 //! be only in the kernel's cache. So each chunk that the index shows as good is durable.
 //!
 //! Packs are read from oldest to newest. So if a chunk was written again, to move or to repair it, the later
-//! record wins.
+//! record wins. All records of a chunk have the same bytes. If the later one is torn, the earlier one is
+//! still there, because the writer removes its pack only after the later one is durable. Deletions are not
+//! recorded, so deleted chunks can come back, and the background work drops them again.
 
 use std::io;
 use std::path::Path;

@@ -13,6 +13,9 @@
 //!   so the rate grows with each slice that the device takes in time. After a slow slice it falls by a third,
 //!   though not below its first value, and stays there for 30 s.
 //! - The device gets all bytes at once if it is fast or not measured yet, or if no application syncs.
+//!
+//! All this decides only when bytes go to the device. The store's writer still syncs each chunk before it
+//! acknowledges it, so a wrong guess costs only time. No pause is longer than 250 ms.
 
 use std::time::Duration;
 

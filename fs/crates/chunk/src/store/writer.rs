@@ -9,7 +9,9 @@
 //! 3. It calls `fdatasync` once.
 //! 4. It *publishes* the records in the index, so that readers find them, and answers the callers.
 //!
-//! The thread also removes the sealed packs in which the index has no chunk any more.
+//! The thread also removes the sealed packs in which the index has no chunk any more. The index points to a
+//! moved chunk's new record only after the sync of that record, so the old pack never goes before the new
+//! copy is durable.
 //!
 //! Besides new chunks, it writes copies of old ones: for *repair*, which fetches missing and damaged chunks
 //! from other nodes, and for *compaction*, which moves chunks out of a pack that is mostly garbage.
@@ -17,7 +19,9 @@
 //! # Invariants
 //!
 //! - A chunk is published and acknowledged only after its sync.
-//! - Only the newest pack can have bytes that are not durable. Recovery relies on that.
+//! - Only the newest pack can have bytes that are not durable, because the thread syncs a pack before it
+//!   begins the next. Each record's header says up to which block the last successful sync has made its pack
+//!   durable (`durable_to`). By these two facts, recovery tells a torn write from damage.
 //! - A write that finds the device full fails only its chunk, and leaves no partial record. Any other error
 //!   of a write, and each error of a sync, *poisons* the store: it writes nothing more. A failed sync is
 //!   never repeated, because Linux may then report success without having written the bytes.
@@ -341,7 +345,8 @@ impl Writer {
     }
 
     /// Sends everything to the device that is not durable yet, and waits for that, so that the sync is short.
-    /// Returns false if the device failed.
+    /// Returns false if the device failed. That poisons the store, because the sync would not report the same
+    /// error again.
     fn write_back(&mut self) -> bool {
         let Some(active) = &self.active else {
             return true;
@@ -356,7 +361,7 @@ impl Writer {
     }
 
     /// While applications sync, sends the last record, which has `blocks` blocks, to the device in slices
-    /// with pauses. So a sync of Raft's log on the same device waits behind at most one slice of it
+    /// with pauses. So a sync of Raft's log on the same device waits for at most one slice of the record
     /// (`sync_priority.rs`).
     fn write_back_slices(&self, blocks: u32) {
         let len = (blocks as usize - 1) * BLOCK_BYTES;
@@ -500,7 +505,7 @@ impl Writer {
         }
 
         if let Err(error) = result {
-            // No partial record may be left behind the pack's end.
+            // No partial record may be left after the pack's last record.
             active
                 .file
                 .set_len(at_block(active.end))
@@ -588,7 +593,7 @@ impl Writer {
             }
             Err(error) => return Err(AppendError::Broken(error)),
         }
-        // This frees the preallocated space behind the directory.
+        // This frees the preallocated space after the directory.
         active
             .file
             .set_len(at_block(blocks))

@@ -4,6 +4,9 @@
 //! cannot detect that: an append stream may rightly be idle for hours, and a large snapshot takes long. So
 //! [`AnswerStream`] limits only the wait for an answer that the peer owes, and [`TransferProgress`] only the
 //! time in which it accepts no data. `raft_network.rs` uses both.
+//!
+//! A timeout that hits a healthy peer costs only time. Raft opens a new stream and sends the unacknowledged
+//! entries again, or begins another transfer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

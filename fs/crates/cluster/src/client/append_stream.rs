@@ -3,6 +3,11 @@
 //!
 //! The leader does not wait for one answer before it sends the next request. So a task writes the requests,
 //! while the caller (`raft_network.rs`) reads the answers, which come in the same order.
+//!
+//! Each request names its target, so another node that has taken over the address refuses it. A failed send
+//! needs no error of its own. The task then closes its side, the answers end, and Raft sends the
+//! unacknowledged entries again on a new connection. A follower accepts an entry that it has already, so that
+//! repeat is safe.
 
 use bramble_base::task;
 use futures::StreamExt as _;

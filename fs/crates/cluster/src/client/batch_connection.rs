@@ -5,8 +5,13 @@
 //! node has only one batch in flight, so it keeps one connection.
 //!
 //! Frames have no request ids, so a late answer must never reach the next call. Each call therefore takes the
-//! connection out of its slot, and puts it back only after it has read its own answer. A call that fails or
-//! is cancelled drops the connection, and the next call opens a new one.
+//! idle connection for itself, and puts it back only after it has read its own answer. A concurrent call
+//! would find none, and open its own. A call that fails or is cancelled drops the connection, and the next
+//! call opens a new one.
+//!
+//! If the connection breaks once the batch may have left, the error is [`WireError::Unknown`], because the
+//! leader may still commit it. This file never repeats a batch. The proposer does, with the same sequence
+//! number, by which the state machine applies it only once.
 
 use bytes::Bytes;
 use futures::stream::BoxStream;

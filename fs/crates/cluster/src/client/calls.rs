@@ -5,6 +5,9 @@
 //! because only the caller knows whether that is safe. The exception is [`Peers::call_leader`], which repeats
 //! it once: if the callee is not the leader, it does nothing and names the leader, so a second call there is
 //! safe. In all signatures, `listen` is the address on which a node listens.
+//!
+//! The time limit ends only the wait. The callee may still do the request afterwards, so a caller must treat
+//! [`CallError::TimedOut`] as an unknown outcome.
 
 use std::time::Duration;
 
@@ -146,8 +149,8 @@ impl Peers {
     }
 
     /// Calls the node on `listen`. If that node answers that another one leads, repeats the call there, once.
-    /// `limit` covers both calls. `caller` is the id of this node. It is for a daemon that is not running as
-    /// a member, such as one that asks to rejoin.
+    /// `limit` covers both calls. `caller` is the id of this node. This method is for a daemon that is not
+    /// running as a member, such as one that asks to rejoin.
     pub async fn call_leader<R: PeerRequest>(
         &self,
         caller: NodeId,
@@ -157,9 +160,9 @@ impl Peers {
     ) -> CallResult<R> {
         let begun = tokio::time::Instant::now();
         match self.call(listen, limit, request.clone()).await {
-            // If this node was the last leader, the others name it until the next election. It must not call
-            // itself: its daemon does not serve yet, but systemd keeps its socket open, so the call would
-            // hang.
+            // If this node was the last leader, the others name it until the next election. This node must
+            // not call itself: its daemon does not serve yet, but systemd keeps its socket open, so the call
+            // would hang.
             Err(CallError::Failed(WireError::NotLeader(Some((id, leader))))) if id != caller => {
                 self.call(&leader, limit.saturating_sub(begun.elapsed()), request)
                     .await

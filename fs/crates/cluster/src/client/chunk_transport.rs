@@ -6,7 +6,12 @@
 //!
 //! The transport also tells `chunk` which nodes are worth asking first. It leaves out a node that a call has
 //! just failed to reach, and any other node that is fail-slow (it answers, but far more slowly than the
-//! others).
+//! others). That is only advice: `chunk` never needs fewer copies because of it.
+//!
+//! A call whose outcome is unknown fails as *unreachable*, although the node may have done it. That is safe,
+//! because a writer counts only the copies that an answer names, and a repeated put of the same chunk changes
+//! nothing. TLS checks the node's id on these connections, so another node that has taken over the address
+//! cannot answer in its place.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -10,11 +10,14 @@
 //! last. The follower then applies many entries at once.
 //!
 //! - Entries are never delayed, so no commit and no fsync takes longer.
-//! - A follower is never told of more than is committed. Telling it less is always safe in Raft.
-//! - The newest report leaves after 20 ms at the latest.
-//! - A node that has recently sent the leader a proposal, a request for the read index or a message about
-//!   leases gets each report at once, because its applications may wait until it has applied the commit. The
-//!   leader's request handlers record such nodes in [`CommitWaiters`].
+//! - A follower is never told of more than is committed. Telling it less is always safe in Raft: the follower
+//!   only applies later. Its applications read nothing stale meanwhile, because each read index and each
+//!   grant of a lease names a log index, and the node waits until it has applied that far.
+//! - The newest report leaves after 20 ms at the latest. A held report never follows later entries, because
+//!   each request with entries replaces it or makes it needless.
+//! - A node that has recently sent the leader a proposal, a request for the read index (how far to apply the
+//!   log before a read) or a message about leases gets each report at once, because its applications may wait
+//!   until it has applied the commit. The leader's request handlers record such nodes in [`CommitWaiters`].
 
 use std::collections::HashMap;
 use std::pin::Pin;

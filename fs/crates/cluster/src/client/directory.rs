@@ -11,6 +11,8 @@
 //!
 //! Callers use the directory to find a node, and the server uses it to refuse a removed one. It can lag
 //! behind the cluster. So an unknown id counts as removed only with evidence: see [`Directory::was_removed`].
+//! An outdated address does no harm to Raft, because each of its messages names the node that it is meant
+//! for, and any other node refuses it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

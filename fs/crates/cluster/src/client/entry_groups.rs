@@ -9,6 +9,10 @@
 //! wait for a commit, which the leader assumes for a second after each proposal, read or message about leases
 //! from it. After a lock was refused to the node, the leader assumes it for longer: until the node is due to
 //! ask again. [`CommitWaiters`] keeps track of both.
+//!
+//! A pause drops and reorders nothing. It makes no read stale, because a node applies the log up to the index
+//! that the leader names before it reads. If the learner becomes a voter during a pause, that pause is its
+//! last.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Makes a leader that no majority confirms give way to a better one.
 //!
-//! In Raft, a voter that hears a leader refuses its vote to others. So a leader behind a bad link can block
-//! the cluster: it gets too few timely answers to work, but its heartbeats still prevent an election. Two
-//! rules end that, and `raft_network.rs` applies them to each heartbeat:
+//! In Raft, a voter that hears a leader refuses its vote to others. So a leader with a bad link can block the
+//! cluster: it gets too few timely answers to work, but its heartbeats still prevent an election. Two rules
+//! end that, and `raft_network.rs` applies them to each heartbeat:
 //!
 //! - An answer to a heartbeat confirms the leader only if it arrives within the heartbeat interval of 500 ms.
 //! - A voter is *stray* if it still answers, although the last confirmation by a majority is clearly older. A
@@ -14,6 +14,9 @@
 //! openraft's `quorum_loss_probe_interval` pauses the heartbeats without the evidence of a voter that
 //! answers. So it would also depose a leader that has stood still for half a second, and let it miss the end
 //! of a short outage.
+//!
+//! Both rules only withhold heartbeats and confirmations, as a lossy network could. So they cannot break
+//! Raft's safety, and a wrong verdict costs at worst a needless election.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

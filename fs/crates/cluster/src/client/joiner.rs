@@ -7,8 +7,10 @@
 //!    node.
 //! 2. The machine writes its store, and [`finish`] tells the cluster whether that has worked.
 //!
-//! The cluster recognises a repeated request, and answers it with the same node. So both steps can be
-//! repeated after a lost answer. The other two calls only ask, and do not use the token up.
+//! Both steps can be repeated after a lost answer. The cluster recognises a repeated join by its token and
+//! its certificate request, and answers with the same pending node. A repeated `finish` does nothing, because
+//! the node is no longer pending. If the machine dies between the steps, the leader undoes the join after a
+//! timeout. The other two calls only ask, and do not use the token up.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -5,10 +5,12 @@
 //!
 //! Callers need not know who leads. If this node does, a request is a direct call of [`Leadership`].
 //! Otherwise it goes to the leader that Raft knows. A node whose Raft knows none asks the other members in
-//! turn, and follows their hint.
+//! turn, and follows their hint. A wrong guess costs only an attempt: a node that does not lead refuses the
+//! request, and a deposed leader finds no majority for a commit or a read index.
 //!
 //! Each method makes one attempt. The caller decides whether to repeat it, and calls [`LeaderClient::pause`]
-//! before that.
+//! before that. It may repeat even a proposal whose outcome is unknown, if it keeps the sequence number,
+//! because the state machine answers a repeat with the first answer.
 //!
 //! - An attempt that may have committed a proposal never fails with an error that says that nothing was done.
 //! - [`WireError::Stopped`] from a remote leader does not reach the callers of proposals, read indices and
@@ -276,7 +278,7 @@ impl LeaderClient {
     }
 }
 
-/// Like [`LeaderClient::leases`], with the node behind `client`.
+/// Like [`LeaderClient::leases`], with the node to which `client` is connected.
 pub async fn open_leases(
     mut client: MetaClient<Channel>,
     messages: mpsc::Receiver<FromHolder>,

@@ -21,6 +21,10 @@
 //! release says up to where the log has the holder's changes, and a grant says up to where the next holder
 //! must apply the log first.
 //!
+//! Each direction of the stream keeps its order, but the two directions can cross (see `grants_seen`). A
+//! broken stream frees no lease. The holder opens a new one, and its hello tells the leader again what it
+//! has.
+//!
 //! This file has no rules: see `lease_client.rs` for the holder, and `leader/lease_manager.rs` for the
 //! leader. Decoding fails with [`WireError::Malformed`] for an empty message or an invalid mode.
 

@@ -7,7 +7,9 @@
 //! stranger, because the caller then authenticates the peer with TLS.
 //!
 //! A lost first packet must not delay a connection for long. So a further attempt to connect starts every 300
-//! ms, while the earlier ones go on. The first attempt that ends decides.
+//! ms, while the earlier ones go on. The first attempt that ends decides. The others are dropped before
+//! anything was sent on them, so no request arrives twice. Each attempt has a timeout, which also bounds
+//! their number.
 //!
 //! `peers.rs` opens all its connections through [`HostNames`].
 

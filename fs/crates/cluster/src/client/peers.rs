@@ -8,6 +8,10 @@
 //! Log entries and batches of changes use no gRPC, but *frames*: messages with only a length before them
 //! (`frames.rs`). [`Peers::open_frames`] opens such a connection, and its caller owns it.
 //!
+//! TLS proves that a peer belongs to the cluster, but only the lane for chunks also checks which node it is.
+//! So Raft's messages name their target themselves. Lanes keep no order among each other. Dropping a channel
+//! from [`Peers`] cancels no call, because each caller has its own clone.
+//!
 //! Throughout, `listen` is the address on which a node listens: IP:PORT or NAME:PORT.
 
 use std::collections::HashMap;

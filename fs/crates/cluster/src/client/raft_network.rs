@@ -13,13 +13,13 @@
 //!
 //! - Followers learn of commits in groups (`commit_reports.rs`), and learners get their entries in groups
 //!   (`entry_groups.rs`). That saves messages and syncs.
-//! - A leader behind a bad link must not prevent an election (`followers.rs`). So a successful answer to a
+//! - A leader with a bad link must not prevent an election (`followers.rs`). So a successful answer to a
 //!   heartbeat counts as lost if it takes over 500 ms. And if a voter still answers, although no majority has
 //!   done so for about a second, that voter gets no heartbeat for 4 s. It can then vote for another node.
 //! - Raft purges no entry that an open stream still needs, so one bad peer could fill this node's journal
-//!   (the log's files). So a stream is ended if its peer owes an answer for a minute. It is also ended if the
-//!   journal has reached twice its size limit, and the peer lacks entries that are due to be purged
-//!   (`transfers.rs`).
+//!   (the log's files). So this node ends a stream if its peer owes an answer for one to two minutes. It also
+//!   ends the stream if the journal has reached twice its size limit, and the peer lacks entries that are due
+//!   to be purged (`transfers.rs`).
 
 use std::future::Future;
 use std::sync::Arc;

@@ -79,7 +79,8 @@ impl WireVoteRequest {
     pub(crate) fn into_request(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
         // A term has one leader. So if this node is in the term just before the candidate's, it follows the
         // leader that hands over, and its own vote can stand for that leader's. Otherwise the request counts
-        // as an ordinary one.
+        // as an ordinary one. A wrong choice here affects only how soon this node may vote. openraft still
+        // checks the candidate's term and log, and gives one vote in each term.
         let follows = self.vote.leader_id.term.checked_sub(1) == Some(own_vote.leader_id.term);
         VoteRequest {
             vote: self.vote,

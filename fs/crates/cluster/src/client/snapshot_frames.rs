@@ -10,8 +10,10 @@
 //! - A node whose metadata is damaged fetches it from another node: [`serve`] and [`served`]. There is no
 //!   vote.
 //!
-//! The receiver installs a snapshot only after all of it has arrived intact. Until then, it keeps its own
-//! state.
+//! The receiver installs a snapshot only after all of it has arrived intact. A stream that ends early cannot
+//! pass for a whole one, because [`raftstore::snapshot`] numbers its pieces, and demands a last one with the
+//! totals. It writes them beside the node's own state, which a failed transfer or a crash thus leaves as it
+//! was.
 
 use std::sync::Arc;
 

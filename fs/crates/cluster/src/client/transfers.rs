@@ -12,7 +12,11 @@
 //! - A transfer that goes on loses its hold after 10 minutes.
 //! - If the journal reaches twice its size limit, housekeeping purges anyway, and marks the entries up to
 //!   that point as *overdue* with [`Transfers::set_overdue`]. The network then ends the streams of entries to
-//!   nodes that are behind that point.
+//!   nodes that lack any of those entries.
+//!
+//! Holds serve only progress, and are only in memory. A hold that ends early, or begins just after a purge,
+//! loses no change: the purged entries are in the leader's state, and the receiver gets them with another
+//! snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;

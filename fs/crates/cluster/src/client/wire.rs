@@ -7,7 +7,9 @@
 //!
 //! A status without such details comes from gRPC itself. It counts as "nothing done" only if no connection
 //! came about, or if its code says that the method is unknown or the request invalid. In each other case, the
-//! outcome is unknown.
+//! outcome is unknown. That is the safe side: a caller can always treat a request that was not done as one
+//! that may have been. An error of a later release, whose details this one cannot decode, is judged by its
+//! code in the same way.
 
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaError, NodeId, RecordError};
@@ -177,7 +179,8 @@ pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     }
 }
 
-/// Decodes a postcard message of another node.
+/// Decodes a postcard message of another node. Its error counts as "nothing done". So a caller that decodes
+/// the answer to a change must turn that error into [`WireError::Unknown`].
 ///
 /// # Errors
 /// [`WireError::Malformed`] if it is not one.
