@@ -5,6 +5,12 @@
 //! So before the backend returns a lease to the leader, it must make the kernel forget what the lease has
 //! covered.
 //!
+//! The backend remembers the *answers* that the kernel has got, which are the replies to lookups and stats,
+//! and each has a time to live. If the kernel cannot be made to forget one, the backend waits until it has
+//! expired. So a failed notification only delays the lease's return. If the node loses contact with the
+//! leader, no notification is needed for answers: the backend gives none a longer time to live than its
+//! leases have left.
+//!
 //! The backend lies below the layers that talk to the kernel, so it reaches them through two traits. The
 //! POSIX layer implements [`KernelCache`], and the FUSE layer implements [`KernelNotifier`] for it.
 //! [`CachedAnswer`] describes a reply that the kernel may cache, and [`KernelEntry`] one part of it that the

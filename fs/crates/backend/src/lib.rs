@@ -166,6 +166,9 @@ pub trait Propose: Send + Sync + 'static {
 pub trait Backend: Propose {
     /// Waits until [`Backend::reader`] shows every change to the `read_set` that any node acknowledged before
     /// this call. Without a quorum, this waits.
+    ///
+    /// The caller keeps no lease afterwards, so another node may change the inodes at once. The read is still
+    /// not stale, because such a change is concurrent with it.
     async fn refresh(&self, read_set: ReadSet<'_>) -> Result<(), BackendError>;
 
     /// Whether [`Backend::refresh`] would return at once. Costs less than calling it.

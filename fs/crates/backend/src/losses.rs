@@ -222,7 +222,7 @@ impl LossTable {
     /// each inode without an entry. It merges only the reported losses if that frees at least half of the
     /// table, and all of them otherwise.
     fn free_up_capacity(&mut self) {
-        // The subjects of inodes sort behind the three common ones, so this takes exactly the inodes.
+        // The subjects of inodes sort after the three common ones, so this takes exactly the inodes.
         let inodes = self.losses.split_off(&LossSubject::Inode(0));
         let merges_all = inodes.values().filter(|loss| loss.is_reported).count() < inodes.len() / 2;
         let (merged, kept): (Vec<_>, Vec<_>) = inodes
@@ -230,7 +230,8 @@ impl LossTable {
             .partition(|(_, loss)| merges_all || loss.is_reported);
         self.losses.extend(kept);
 
-        // `Others` gets the newest number, and is unreported if any of its parts is.
+        // `Others` gets the newest number, and is unreported if any of its parts is. So each fsync that would
+        // have failed for a merged entry fails for `Others`.
         let losses = merged
             .iter()
             .map(|(_, loss)| loss)
@@ -246,6 +247,8 @@ impl LossTable {
             );
         }
 
+        // The mount log has `Others` by now. So a crash among these removals hides no loss from the next
+        // daemon.
         for (subject, _) in merged {
             self.log.loss(LossRecord::Loss(subject, None));
         }

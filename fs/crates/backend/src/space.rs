@@ -8,6 +8,10 @@
 //!
 //! Two more amounts enter the sums. *Reserved* bytes are promised to files or volumes, and not written yet.
 //! *Expiring* snapshots are those that may be removed early, so `df` offers their space as free.
+//!
+//! A device's *reserve* is something else than reserved bytes: it is the part of the device that `df` never
+//! shows as free, so that removals and small writes go on in a full cluster. The figures come from the
+//! devices' last reports, so they are estimates.
 
 /// Space for file data in the cluster. A byte counts once, whatever its number of replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

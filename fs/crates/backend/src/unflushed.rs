@@ -8,6 +8,10 @@
 //! [`Unflushed`] is a view of the layers for the range of one read. The POSIX layer reads the committed
 //! bytes, and then calls [`Unflushed::put_over`]. That applies the layers from the oldest to the newest, each
 //! with its cut first, so the result is as if the writes and truncations had happened in their order.
+//!
+//! A layer can commit during a read. So the reader takes this view before it reads the extents: otherwise the
+//! layer's bytes could be in neither. The view keeps its pieces, and applying a layer that has committed
+//! meanwhile only writes the same bytes again.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -108,7 +112,7 @@ impl Unflushed {
                 data[from..].fill(0);
             }
 
-            // A piece can begin before `data`, and end behind it.
+            // A piece can begin before `data`, and end after it.
             for (offset, piece) in &layer.pieces {
                 let skipped = index(start.saturating_sub(*offset)).min(piece.len());
                 let at = index(offset.saturating_sub(start)).min(data.len());

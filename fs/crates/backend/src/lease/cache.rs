@@ -20,6 +20,9 @@
 //! Without a recall, [`LeaseCache::evict`] returns old, unused leases when there are too many. And all leases
 //! end at once with the node's *session*, its connection to the cluster.
 //!
+//! This file does not know for how long the leases are valid. The caller uses them only while the leader's
+//! last confirmation of the session lasts, and passes no longer TTL than that to [`LeaseCache::cache_ttl`].
+//!
 //! Most leases are those of inodes. A *range* is one shared lease for the attributes of 4,096 neighbouring
 //! inodes. `key.rs` has the other kinds, which this file treats like inodes.
 //!
@@ -289,7 +292,8 @@ impl LeaseCache {
         Some(self.range_requests.request(self.next_request, range))
     }
 
-    /// Keeps these leases from being released until [`LeaseCache::unpin`].
+    /// Keeps these leases from being released until [`LeaseCache::unpin`]. A pin does not acquire a lease: a
+    /// key that this node does not hold gets no protection.
     pub fn pin(&mut self, keys: Vec<LeaseKey>) -> Pinned {
         for key in &keys {
             if let Some(held) = self.held.get_mut(key) {
@@ -395,6 +399,9 @@ impl LeaseCache {
     /// `(grants, number)` is the [`crate::CacheStamp`] from before the answer was read. Returns `None` if the
     /// kernel may cache nothing: a lease is missing, recalled or contended, or the answer may be stale
     /// because the lease has arrived or the inode has changed since the stamp.
+    ///
+    /// The pin keeps the leases while the answer is on its way to the kernel. Without it, a recall could find
+    /// no cached answer, and release a lease just before the kernel stores one.
     pub fn cache_ttl(
         &mut self,
         keys: Vec<LeaseKey>,
@@ -791,6 +798,11 @@ impl LeaseCache {
     }
 
     /// Ends or reduces a recalled lease. Returns the message to the leader.
+    ///
+    /// Of the conditions for a release, this checks only the pins. The caller must have got
+    /// [`Closing::Ready`] and found those changes committed, without unlocking its state since, so that no
+    /// call can have used the lease in between. It must send the [claim](LeaseCache::claim) before this
+    /// message.
     pub fn release(&mut self, key: LeaseKey, now: Moment) -> Option<ToLeader> {
         let held = self.held.get_mut(&key)?;
         let keep = held.recall.take()?.keep;

@@ -25,8 +25,10 @@
 //!
 //! All leases of a session end with it, and the leader gives away those of a session that has been silent for
 //! a while. So a node may use its leases only until [`LeaseHolder::valid_until`], which moves on each time
-//! that the leader confirms one of the node's periodic keep-alive messages. docs/design/leases.md explains
-//! these times.
+//! that the leader confirms one of the node's periodic keep-alive messages. The leases end 4 s after the node
+//! has sent that message. The leader waits at least 5 s before it gives them away, which allows for the drift
+//! of the two monotonic clocks. It first *suspends* the session through the log, so that the cluster refuses
+//! the silent node's late changes.
 //!
 //! `table.rs` is the leader's side, `cache.rs` the holder's, and `link.rs` the queue from one to the other.
 

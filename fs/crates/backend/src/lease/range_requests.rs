@@ -9,6 +9,9 @@
 //! range at its 4th miss. The leader does not answer if another node may be writing in the range, so the node
 //! tries again at the 8th miss, the 16th, and so on. No call waits for a range: it requests its own inode in
 //! any case.
+//!
+//! So this file only saves requests, and cannot cause a stale read. The node uses a range only after its
+//! grant, and the leader recalls it like any other lease.
 
 use std::collections::HashMap;
 

@@ -12,9 +12,15 @@
 //! the table collects the requests that it may have unblocked in a set `to_check`, and ends with
 //! `check_requests`.
 //!
-//! **A new leader** knows no leases. Each session reports its own with [`LeaseTable::hello`], also on each
-//! later connection. Nothing is granted while a first report is *awaited*. A session that ends or is bypassed
-//! is not awaited any more.
+//! **No deadlock.** A waiting request gets none of its leases ahead of the others, and a holder must answer a
+//! recall without waiting for its own requests. So two sessions that want each other's leases both go on. The
+//! table has no timeout: if a holder is silent, the caller ends or bypasses its session, once that holder's
+//! leases have expired.
+//!
+//! **A new leader** knows no leases. Each session *reports* its own with [`LeaseTable::hello`], and does so
+//! again on each later *link*, its stream of messages to the leader. Nothing is granted while a first report
+//! is *awaited*, because that session may hold any lease. A session that ends or is bypassed is not awaited
+//! any more.
 //!
 //! **A release can cross a grant** of the same key on the network. It is then about the earlier lease, and
 //! must not end the new one. So the table numbers each session's grants, and a release says how many of them
@@ -24,6 +30,10 @@
 //! for the attributes of 4,096 neighbouring inodes. `table/bypass.rs` lets others go on while a holder is
 //! silent: the table then *bypasses* that session, grants its leases without a recall, and keeps a *record*
 //! of them for its return. The invariants stand at [`LeaseTable`], and `table/invariants.rs` checks them.
+//!
+//! The table only decides who may hold a lease. The caller adds a log index to each grant, and the new holder
+//! waits until it has applied that index. So it sees the changes that earlier holders have committed before
+//! their release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -338,7 +348,9 @@ impl LeaseTable {
         self.check_requests(to_check);
     }
 
-    /// A session has created these inodes, and so has their exclusive leases without a request.
+    /// A session has created these inodes, and so has their exclusive leases without a request. It sends this
+    /// *claim* before it releases the directories that have their names. So the table knows these leases
+    /// before another session can find the inodes, and request them.
     pub fn claim(&mut self, session: SessionId, inodes: &[Ino]) {
         let Some(mut claiming) = self.sessions.remove(&session) else {
             return;

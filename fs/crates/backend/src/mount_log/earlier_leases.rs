@@ -13,7 +13,8 @@
 //! fast start, that is all leases.
 //!
 //! A lease leaves the mount log before the leader learns that it is free. So if this daemon crashes too, its
-//! successor never takes over a lease that another node has got.
+//! successor never takes over a lease that this one has returned. And `take` and `keep_only_dirty` share one
+//! lock, so the mount never gets a lease that is reported as free.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

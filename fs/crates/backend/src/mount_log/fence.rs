@@ -6,14 +6,17 @@
 //! keep them out, because a database recovers and opens its files again. After the end of a mount, the kernel
 //! also refuses the working directories in it, and its bind mounts in containers.
 //!
-//! The layer that finds a [`FenceCause`] calls [`MountLog::fence`]. The flag lives in the *mount log*, the
-//! memory that outlives the daemon, because that would otherwise carry the mount over to the next daemon.
+//! The layer that finds a [`FenceCause`] calls [`MountLog::fence`]. That is a method of the *mount log*, the
+//! memory that outlives the daemon, because the log would otherwise carry the mount over to the next daemon.
 //! Then:
 //!
 //! 1. The log is invalidated, so that no daemon continues the mount, even if this one crashes now.
 //! 2. The daemon refuses each call, because [`MountLog::is_fenced`] is true.
 //! 3. The task that waits in [`MountLog::fenced`] aborts the FUSE connection, and the daemon starts again
 //!    with a new mount.
+//!
+//! If the daemon crashes before step 1, the mount log still has the open files, locks and changes of the
+//! ended session. The next daemon finds the cause in them, and fences the mount itself.
 //!
 //! A mount on which applications only read, and hold no lock, is not fenced, and goes on under a new session.
 

@@ -6,6 +6,10 @@
 //! take over and make again. A running daemon uses it to shorten its log: `apply` reads the records, and
 //! `records` writes the fewest that give the same state.
 //!
+//! A *lease* is the leader's permission to change an inode without asking. The next daemon takes the leases
+//! over with the changes, so it can make these again before another node changes the same inodes, as long as
+//! the leader has not given the leases away.
+//!
 //! # Which changes are committed
 //!
 //! The daemon numbers its changes. They commit on two paths, each in its own order:
@@ -19,6 +23,10 @@
 //! ended while a proposal was on its way, the mount log cannot say whether it has committed. The next daemon
 //! asks the cluster, and passes the answer to [`KeptMount::settle`] before it reads
 //! [`KeptMount::uncommitted_changes`].
+//!
+//! The cluster's answer is final, because the next daemon asks by proposing a placeholder under the old
+//! proposal's number. The cluster applies only one proposal for each number, so the old one cannot commit
+//! later.
 //!
 //! # Invariants
 //!
@@ -298,7 +306,7 @@ impl KeptMount {
     /// repeated. That write must not clear the setuid and setgid bits which the chmod has set. Nor may the
     /// chmod simply run again, because an ACL may have changed the mode since.
     fn keep_committed_modes(&self, again: &mut [LoggedChange]) {
-        // The files with a committed chmod behind the present change. The loop runs from the newest one.
+        // The files with a committed chmod after the present change. The loop runs from the newest one.
         let mut with_mode = BTreeSet::new();
         for logged in again.iter_mut().rev() {
             match &mut logged.op {

@@ -23,9 +23,15 @@
 //! outlives the process, so only the order of the writes matters:
 //!
 //! - Each record begins with a *head*, its length and checksum, and a log ends at a head of zeros. An append
-//!   writes the new end first, then its contents, and its own head last.
-//! - A new log becomes current by one write of the header, after it is complete.
-//! - The payloads of the current log stay until then.
+//!   writes the new end first, then its contents, and its own head last. So a reader never gets to the old
+//!   records in a reused slot, although their checksums are valid. A head that is half written fails the
+//!   check of its record, and ends the log too.
+//! - A new log becomes current by one write of the header, after it is complete. That write cannot be torn,
+//!   because the numbers of the two slots differ in only one byte.
+//! - The payloads of the current log stay until the new log is current.
+//!
+//! The file has no lock. Only one daemon at a time has it, and `MountLog` has a mutex around each
+//! [`MemoryFile`] that it writes. During a takeover, two of them write to the file, each to its own slot.
 
 use std::fs::File;
 use std::io;
@@ -249,7 +255,7 @@ impl MemoryFile {
         self.free_log(1 - self.slot, LOG_BYTES_MAX)
     }
 
-    /// Names this log in the header. The memory fence keeps that write behind those of the records.
+    /// Names this log in the header. The memory fence keeps that write after those of the records.
     fn make_current(&mut self) -> io::Result<()> {
         std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
         self.write_header(1, self.slot as u64)?;

@@ -24,6 +24,9 @@
 //! 5. The kernel repeats the requests that have no reply. If one had made its change already, it gets the
 //!    recorded answer ([`MountLog::earlier_answer`]), so nothing happens twice.
 //!
+//! A daemon can crash after it has made a change in memory, and before it has recorded it. That change ends
+//! with the daemon. Its request has no reply yet, so the kernel repeats it, and the change happens once.
+//!
 //! # Invariants
 //!
 //! - A change is recorded before its request is answered, and a lease before its use. A proposal is recorded
@@ -125,7 +128,7 @@ impl EarlierLog {
     /// Reads a log, and notes that another daemon continues it.
     ///
     /// # Errors
-    /// If it is no log, or one of a newer binary.
+    /// If the file has no valid log, or its header names another format.
     pub fn open(file: OwnedFd) -> io::Result<Self> {
         let mut file = MemoryFile::open(file)?;
         let runs = file.count_run()?;
@@ -383,6 +386,8 @@ impl MountLog {
     /// All changes of the file's bytes below this number are committed, or not needed any more.
     pub fn file_committed(&self, ino: Ino, below: u64) {
         self.write(|writer| {
+            // The record must come first. After a crash in between, the next daemon would otherwise repeat a
+            // write whose payload is gone.
             writer.append(&Record::FileCommitted(ino, below))?;
             writer.free_payloads((ino, 0)..(ino, below))
         });
@@ -530,7 +535,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Replaces the log by the shortest one with the same meaning.
+    /// Replaces the log by the shortest one with the same meaning. `MemoryFile::replace` writes it beside the
+    /// old log, and switches only when it is complete. So a crash leaves one of the two.
     fn shorten(&mut self) -> io::Result<()> {
         let mut mount = KeptMount::default();
         let unanswered = |request| self.unanswered.contains(&request);

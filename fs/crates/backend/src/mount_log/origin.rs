@@ -9,7 +9,9 @@
 //! The FUSE layer runs requests inside [`for_request`], and `write-behind` sends each *batch*, a group of
 //! changes that it has acknowledged already, to Raft inside [`for_batch`]. That request or batch is the
 //! task's *origin*. Other work has none, and the mount log does not record what it sends to Raft. A newly
-//! spawned task does not inherit one.
+//! spawned task does not inherit one. So a task that makes a change for a request must run inside
+//! `for_request`, or the next daemon could make that change a second time. The proposals of work without an
+//! origin need no record, because the kernel does not repeat that work.
 
 use std::cell::Cell;
 

@@ -11,6 +11,10 @@
 //!
 //! After a restart, the payloads of the earlier daemon's log must stay until the new log replaces that one.
 //! They are *reserved* as one block at the start.
+//!
+//! The allocator's own state need not survive a crash, because the log's records have each payload's offset
+//! and length. It trusts its caller to free each payload once, with the length that it has taken. A punch
+//! never harms a payload, because it covers only pages after the last one in use.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -7,8 +7,11 @@
 //! asking.
 //!
 //! A *frame* is the length of a record (4 bytes), its CRC-32 (4 bytes), and the record in the format of
-//! postcard. The log ends at the first frame that is empty, incomplete or damaged. So a daemon that is killed
-//! in the middle of an append leaves a valid log.
+//! postcard. The log ends at the first frame that is empty, incomplete or damaged, or that this binary cannot
+//! decode. So a daemon that is killed in the middle of an append leaves a valid log. The lost record was not
+//! acknowledged, because a daemon appends before it replies. A frame needs no sequence number against stale
+//! frames in reused memory: `memory_file.rs` writes an empty frame after each new one, before it completes
+//! the new one.
 //!
 //! After an upgrade, the new daemon reads the log of the old one. postcard identifies variants and fields by
 //! their position, so new variants come last, and nothing here may be reordered.
@@ -155,7 +158,7 @@ pub(super) const ANSWERED: u64 = 1 << 63;
 
 /// A prefix that version 0.7.0 writes before [`Record::Loss`] and [`Record::Cancelled`], in the same frame.
 /// By itself it says that the request with the number 0 has its reply. That has no effect, because no request
-/// has this number. A reader must skip it, and take the record behind it.
+/// has this number. A reader must skip it, and take the record after it.
 const DISGUISE: Record = Record::Decided(ANSWERED, None);
 
 /// The bytes of a record in the log: length, checksum, contents.

@@ -22,12 +22,14 @@
 //!
 //! # Invariants
 //!
-//! - A record never misses a lease that another session has got. Its two sets are bounded, so a full one
-//!   stands for all leases.
+//! - A record never misses a lease that another session has got since the bypass: the table calls
+//!   `note_taken` for each grant and each newly created inode, and grants no range meanwhile. The record's
+//!   two sets are bounded, so a full one stands for all leases.
 //! - Shared and exclusive leases fill separate sets. So however much others read, the report is not refused
 //!   for it.
 //! - A record can outlive its leader: the next one asks for [`LeaseTable::taken_leases`], and continues the
-//!   record with [`LeaseTable::inherit`].
+//!   record with [`LeaseTable::inherit`]. If the record is lost, the leader cannot tell what others have
+//!   done, and ends the session.
 
 use std::collections::BTreeSet;
 
@@ -187,7 +189,9 @@ impl LeaseTable {
         has_all
     }
 
-    /// Exclusive leases for those of the `keys` that the session does not hold.
+    /// Exclusive leases for those of the `keys` that the session does not hold. The mode of a held lease
+    /// needs no check: `bypass` has removed all of the session's leases, and `reclaim` requests only
+    /// exclusive ones.
     fn not_held(&self, session: SessionId, keys: &BTreeSet<LeaseKey>) -> Vec<Lease> {
         let is_held = |key: &LeaseKey| {
             let mut holders = self.entries.get(key).into_iter().flat_map(|entry| &entry.holders);

@@ -13,9 +13,10 @@
 //!   the new inode.
 //!
 //! In the last case, the two leases overlap for a moment. That is safe, because the holder of the range can
-//! find the new inode only through its directory. The creator claims the inode before it releases that
-//! directory, so the recall arrives before the directory's grant. And a holder stops all new uses of a range
-//! as soon as the recall arrives.
+//! find the new inode only through its directory, whose exclusive lease the creator has. The creator claims
+//! the inode before it releases that directory, and the messages between a node and the leader keep their
+//! order. So the holder gets the range's recall before the directory's grant, and it stops all new uses of a
+//! range as soon as the recall arrives.
 
 use std::collections::BTreeSet;
 
