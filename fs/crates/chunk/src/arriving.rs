@@ -4,6 +4,9 @@
 //! That write can take long on a slow device. Meanwhile, readers take the chunk from this map, so they
 //! neither wait for the write nor fetch the chunk again. `read.rs` adds the chunks, and holds an [`Arrival`]
 //! for as long as each write runs. Chunks are immutable, so an entry is never stale.
+//!
+//! Two tasks can add the same chunk, and the first that finishes removes the entry. That does no harm: a
+//! reader that finds no entry reads the device, or fetches the chunk again.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -20,6 +20,9 @@
 //!
 //! Balancing only gains speed. If the chosen node fails, lacks the chunk or is late, the read falls back to
 //! [`ChunkReplicator::read`], which handles all faults. Background work does not come here.
+//!
+//! Any copy may answer, even that of a node which lags behind the log. A chunk never changes, its name is
+//! never used for other bytes, and the node that reads a copy verifies its checksums.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -320,6 +320,8 @@ impl Balancer {
         urgency: Urgency,
         applied: impl Fn() -> u64,
     ) -> QueuedRead<'_> {
+        // Only the holder of the turn waits for `read_ended`. `notify_one` keeps a permit if nobody waits, so
+        // a read that ends between the choice and the wait is not missed.
         let _turn = match urgency {
             Urgency::Now => None,
             Urgency::Ahead => Some(self.turn.lock().await),

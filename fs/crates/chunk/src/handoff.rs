@@ -6,6 +6,9 @@
 //! drops needless copies), a pass over all local chunks that drops each handoff copy once all replicas have
 //! the chunk (`maintenance/reclaim.rs`). The count is what the last walk has kept, plus the copies that have
 //! arrived since that walk began.
+//!
+//! The count only informs: no copy is dropped because of it. It begins at 0 in each daemon, and so is too low
+//! until the first walk has ended. Only one task makes walks, so they never overlap.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;

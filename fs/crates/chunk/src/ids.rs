@@ -9,10 +9,12 @@
 //! watermark* is the lowest number that still has a guard, or else the next number. Each proposal carries it
 //! into the replicated state.
 //!
-//! - A session never uses a number twice.
-//! - The low watermark never falls.
-//! - No later op is the first to refer to a chunk below the low watermark. So the nodes may drop such a chunk
-//!   if it has no reference (`StateView::fate` in `view.rs`).
+//! - A session never uses a number twice. A daemon that continues the session of a crashed one begins above
+//!   all numbers that the earlier one can have used.
+//! - The low watermark never falls, because each new name is above all earlier ones.
+//! - No later op is the first to refer to a chunk below the low watermark, or to one of an ended session. The
+//!   state machine refuses such an op, even if the network has only delayed it. So the nodes may drop such a
+//!   chunk if it has no reference (`StateView::fate` in `view.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -8,11 +8,14 @@
 //! on the devices after another node has removed their file.
 //!
 //! This task then proposes a harmless op, only to carry the mark. Each such op costs a commit, so it is sent
-//! only if the committed mark is behind, and one of these holds:
+//! only if the committed mark is lower, and one of these holds:
 //!
 //! - This node's background work has met a chunk without references that waits for a mark.
 //! - Two minutes have passed, and the session may have *unwatched* chunks: those of which this node has no
 //!   copy, so that its background work would never meet them.
+//!
+//! A raise is safe at any time: the mark never passes a chunk whose writer still holds the guard of its name,
+//! which it does until its op is answered. A missed or failed raise only keeps garbage for longer.
 //!
 //! The task is a method of [`Merger`] only because it needs the same session and the same way to propose.
 

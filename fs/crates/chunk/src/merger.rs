@@ -10,7 +10,11 @@
 //! overwritten bytes are never copied. `mover.rs` then writes the new chunks, and proposes to use them.
 //!
 //! - The merger deletes nothing. A payload stays in use until the change that moves its extents is committed,
-//!   and a write that comes in between wins.
+//!   and the new chunk is durable before that. The state machine moves only the parts of a file that still
+//!   point to the payload. So a write that comes in between wins, and an old and a new leader may merge at
+//!   the same time.
+//! - The merger keeps no position. Each round plans from the metadata, so after a crash it finds the same
+//!   payloads again. A new chunk that no file has come to use is dropped.
 //! - An extent that is longer than a chunk (1 MiB) is not moved.
 //! - A payload of which no reachable node has a good copy is *lost*. The merger reports its files as damaged,
 //!   and goes on with the other payloads. The segment of a lost payload stays.
@@ -176,7 +180,8 @@ fn plan_merge(
 ) -> Result<Vec<Vec<Survivor>>, KvError> {
     let view = &replicator.view;
 
-    // Keep the oldest payload of each file. That orders the files by the age of their oldest data.
+    // Keep the oldest payload of each file. That orders the files by the age of their oldest data. Only the
+    // first page counts: further files get their turn when these payloads have moved.
     let mut files = BTreeSet::new();
     let mut payloads = view.live_payloads(0, PAGE_ITEMS)?;
     payloads.retain(|payload| payload.log_index < target && files.insert(payload.ino));

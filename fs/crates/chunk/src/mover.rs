@@ -7,9 +7,12 @@
 //! proposes the op `Op::Relocate` to the log. That op redirects *extents*, the files' pointers to ranges of
 //! chunks.
 //!
-//! - A move needs no lease or lock on the file. The op names each extent as the plan has seen it, and the
-//!   state machine moves only the parts that are still the same. So a write that comes in between wins.
-//! - The new chunk is durable before the op is proposed.
+//! - A move needs no lease or lock on the file, because it changes no byte that a reader sees. The op names
+//!   each extent as the plan has seen it, and the state machine moves only the parts that still point to the
+//!   same offset of the same chunk. Chunks never change, so those parts still have the copied bytes. A write
+//!   that comes in between wins, and so does the first of two moves.
+//! - The new chunk is durable before the op is proposed. After a crash or an error in between, the files keep
+//!   their old chunks, and the nodes drop the new one for lack of references.
 //! - Nothing is deleted here. An old chunk loses its references through the op, and each node drops it later
 //!   (`maintenance/reclaim.rs`).
 //! - A survivor that cannot be read any more is left out. Its extents stay as they are.

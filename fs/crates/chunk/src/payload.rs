@@ -2,6 +2,10 @@
 //!
 //! A payload counts as a chunk whose name is its log index. Its bytes are in each node's *journal*, the files
 //! of the Raft log, until the leader moves them into an ordinary chunk (`merger.rs`).
+//!
+//! Raft can replace an entry that is not committed, but never a committed one. A file refers to a payload
+//! only once its entry has been applied, and so committed. So the index in such a reference always names the
+//! same bytes.
 
 use bytes::Bytes;
 

@@ -2,11 +2,13 @@
 //!
 //! A node drops a copy that it should not store once all nodes that should store the chunk have it. The
 //! leader can change which nodes those are, and nodes learn that at different times. So two nodes could each
-//! drop their copy because the other one has the chunk. So a node keeps a copy for a while after it told
-//! another node about it. The other node relies on that answer for only half as long, counted from its
-//! question. So it drops its own copy while the promise still holds.
+//! drop their copy because the other one has the chunk. To prevent that, a node keeps a copy for a while
+//! after it has told another node about it. The asking node relies on that answer for only half as long,
+//! counted from its question, so it drops its own copy while the promise still holds. If two nodes ask each
+//! other, each has made a promise, and both keep their copies for now.
 //!
-//! A promise does not protect a chunk that no file uses any more.
+//! Both nodes measure only durations, each on its own monotonic clock. A promise is kept only in memory, so
+//! it ends with the daemon. It does not protect a chunk that no file uses any more.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! A [`Budget`] turns bytes into time at its rate, and remembers the moment at which all bytes so far are
 //! paid for. A caller waits only for the bytes of earlier calls, and its own bytes delay the next caller. So
 //! work can also pay afterwards, once it knows its size. Idle time earns credit, but only up to [`BURST`].
+//!
+//! Several tasks may share a budget. Each books its time under the lock, and sleeps without it. A caller that
+//! is cancelled in its sleep has still paid, so a cancellation never raises the rate.
 
 use std::time::Duration;
 

@@ -10,10 +10,12 @@
 //! memory, and writes its copy in the background. Without memory or space for that, it leaves the copy to the
 //! repair in `maintenance/repair.rs`.
 //!
-//! - Only verified bytes are returned. The node that reads a device checks them.
+//! - Only verified bytes are returned. The node that reads a device checks them. No copy can be stale,
+//!   because a chunk never changes, and its name is never used for other bytes.
 //! - A read that finds no good copy fails with `ChunkGone` if no file refers to the chunk any more, and with
 //!   `ChunkLost` if a file does. Only the second is an I/O error for the application.
-//! - A read restores a copy only after it has seen that a file refers to the chunk.
+//! - A read restores a copy only after it has seen that a file refers to the chunk. If the chunk loses its
+//!   last reference meanwhile, a later pass over all local chunks drops the copy (`maintenance/reclaim.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -300,7 +302,9 @@ impl ChunkReplicator {
         }
     }
 
-    /// The error for a chunk that could not be read, by whether a file still refers to it.
+    /// The error for a chunk that could not be read, by whether a file still refers to it. This node's
+    /// metadata can lag behind that of the nodes which have dropped the chunk. So `read_for_application`
+    /// catches up with the log, and asks again, before it passes `ChunkLost` on.
     pub(super) fn gone_or_lost(&self, id: ChunkId) -> Result<BackendError, KvError> {
         Ok(if self.view.is_live(id)? {
             BackendError::ChunkLost(id)

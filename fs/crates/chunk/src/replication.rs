@@ -2,7 +2,8 @@
 //! node counts as silent if it has recently failed to answer, or is known to be unreachable or far too slow.
 //!
 //! `write.rs` repeats [`Replication::attempt`] until enough nodes have the chunk on their device.
-//! `targets.rs` says how many that are, and in which order to ask them: first the chunk's *replicas*, which
+//! `targets.rs` says how many that are: at least a majority of Raft's voters, so that the chunk survives as
+//! many failures as the log. It also says in which order to ask them: first the chunk's *replicas*, which
 //! should store it in the end, and then *handoff nodes*, which keep a copy in place of a replica.
 //!
 //! In the first attempt, the writer stores its own copy if it is a replica, and sends the data along a
@@ -22,11 +23,14 @@
 //!
 //! # Invariants
 //!
-//! - A copy counts only after its node has reported it as durable.
+//! - A copy counts only after its node has reported it as durable. The writer counts nodes, and not answers,
+//!   so a node that is asked twice counts once. All requests carry the same name and the same bytes.
 //! - A request is not cancelled for being late, only after `put_timeout`. Its copy still counts if it
 //!   arrives.
 //! - Silent nodes alone never fail a write. It fails only if a node is full or this node's store has failed,
 //!   and the remaining nodes are too few. For the first 20 s, silent nodes count among the remaining ones.
+//! - No file refers to the chunk before the write has succeeded. So the nodes later drop the copies of a
+//!   failed or interrupted write, and a replica that has missed a successful one fetches its copy by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -382,7 +386,7 @@ impl<'a> Replication<'a> {
                 }
 
                 if let Some(expected) = expected {
-                    // Only the first node of the chain without a copy is suspect. The nodes behind it may
+                    // Only the first node of the chain without a copy is suspect. The nodes after it may
                     // never have got the data.
                     self.skipped
                         .extend(expected.nodes.iter().find(|node| !nodes.contains(node)));
@@ -436,7 +440,7 @@ impl<'a> Replication<'a> {
         }
 
         if !self.asks_directly() {
-            // The head of the chain may only be waiting for the nodes behind it. Forget its request, so that
+            // The head of the chain may only be waiting for the nodes after it. Forget its request, so that
             // the next attempt asks it again for its own copy only.
             self.asked.retain(|node| *node == own);
         }

@@ -18,6 +18,9 @@
 //! - A writer stores a chunk before it commits the reference to it. So a chunk without references stays until
 //!   its writer has committed a *low watermark*: a chunk number below which it adds no first reference
 //!   (`low_watermark.rs`).
+//!
+//! All this state is only in memory. After a restart, the background work compares the store with the
+//! metadata, and so finds the missing and the needless copies again.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -282,7 +285,8 @@ impl ChunkReplicator {
         })
     }
 
-    /// Queues this node's damaged copy of a chunk for repair.
+    /// Queues this node's damaged copy of a chunk for repair. A full queue drops the request, so that no read
+    /// waits for repair.
     pub(super) fn request_repair(&self, id: ChunkId) {
         let _ = self.repair_requests.try_send(id);
     }

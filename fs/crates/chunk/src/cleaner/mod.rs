@@ -5,9 +5,15 @@
 //! `mover.rs`). It deletes nothing itself. Each node later drops the chunks without references, and with them
 //! the *packs*, the large files that hold the chunks.
 //!
+//! The cleaner needs no lock on the files. The state machine redirects only those parts of a file that still
+//! point to the copied bytes, and the new chunk is durable by then. So an application's write in between
+//! wins, and so does the first of two nodes that move the same bytes. That, or a crash, leaves at worst a new
+//! chunk that no file uses, which the nodes drop.
+//!
 //! Each copy wears the devices, and bytes that wait may still die by themselves. So the cleaner does as
 //! little as the free space allows. Each second, it asks the daemon for the cluster's [`CleaningNeed`].
-//! *Spare* bytes are those that a device has free above its reserve (`store/free_space.rs`).
+//! *Spare* bytes are those that a device has free above its *reserve*, the part that `df` never offers
+//! (`store/free_space.rs`).
 //!
 //! | condition | the cleaner empties | part of the device's rate |
 //! |---|---|---|

@@ -14,8 +14,9 @@
 //! A *stage* is a group of old chunks that become empty together. Copying takes space before it frees any, so
 //! each stage frees the space for the next.
 //!
-//! A plan only reads. It may be out of date when it is followed. That does no harm, because `mover.rs` moves
-//! only those extents that have not changed.
+//! A plan only reads. It may be out of date when it is followed, and may miss an extent. That does no harm.
+//! The state machine moves only the parts of extents that have not changed. And a missed extent keeps its old
+//! chunk, because nodes drop a chunk only when no file refers to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,6 +8,10 @@
 //!   to its rate.
 //! - On a device that is short of space, it searches each second and does not give way. Its rate rises with
 //!   the *urgency*, a measure of that shortage from 0 to 1, and has no limit at 1.
+//!
+//! The loop can stop, fail or crash at any point. Each step verifies the chunks that it reads, and the store
+//! uses a new copy only once that is durable. It removes a pack only when no chunk is left in it. So an
+//! interrupted step at worst leaves a chunk twice.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -12,6 +12,10 @@
 //!
 //! A chunk's lasting bytes grow only when a file begins to use more of it, as after a clone. Until then, a
 //! new count keeps the lower figure of an earlier survey.
+//!
+//! [`Keepers`] has the list of snapshots, and tells for each reference what keeps it: a live file, a lasting
+//! snapshot, or only expiring ones. The estimate is a figure of free space, and no chunk is dropped because
+//! of it.
 
 use std::cmp::Reverse;
 

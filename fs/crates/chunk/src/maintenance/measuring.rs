@@ -11,6 +11,10 @@
 //! Measuring reads the device and compresses, so it works in short turns with long pauses. The pauses are
 //! short only while the result may change the free space noticeably. A late measurement only hides garbage
 //! from `df` and the cleaner for longer.
+//!
+//! Files go on changing during the pauses, so the ranges can be stale. The store ignores a measurement of
+//! garbage if the chunk has been rewritten, or if files use more of it by now. No chunk is dropped because of
+//! a measurement.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -122,6 +126,7 @@ impl Maintainer {
         let store = &self.replicator.store;
         let chunks = match uses {
             MeasuredUses::All => store.unmeasured_chunks(after, MEASURED_CHUNKS_MAX),
+            // A chunk's *shadow* has the counts that it would have without the expiring snapshots.
             MeasuredUses::Lasting => store.unmeasured_shadows(after, MEASURED_CHUNKS_MAX),
         };
         let mut chunks: BTreeMap<_, _> = chunks.into_iter().map(|chunk| (chunk.id, chunk)).collect();

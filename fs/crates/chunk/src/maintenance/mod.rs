@@ -16,6 +16,11 @@
 //! queue has to survive a crash. Repair, scrubbing and compaction have limited rates, and give way to the
 //! reads and writes of applications. Only on a device that is short of space does compaction drop these
 //! limits.
+//!
+//! The loops run concurrently, and this node's metadata can lag behind the log. That is safe, because only
+//! reclaiming deletes chunks, and it needs evidence that lag cannot fake: either no file refers to the chunk
+//! and none ever can, or enough other nodes have just promised to keep their copies. A mistake of any other
+//! loop costs a needless copy, a delay, or a wrong figure of free space.
 
 mod compaction;
 mod expiring;

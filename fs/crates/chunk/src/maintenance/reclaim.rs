@@ -7,6 +7,12 @@
 //! writer may still propose an op that refers to it, and is then checked again later. So a candidate can
 //! become live again, but a dead chunk cannot.
 //!
+//! A chunk stops being undecided when its writer's *session* (its connection to the cluster) ends, or when
+//! the writer commits a *low watermark* above the chunk's number. From then on, the state machine refuses a
+//! first reference to it. So the verdict *dead* holds for all later states, and is safe on a node that lags
+//! behind the log. The grace is not needed for safety: a reader that comes too late looks up the file's
+//! chunks again.
+//!
 //! A copy is *surplus* if the chunk is live, this node is not one of its *replicas* (the nodes that should
 //! store it), and all replicas have it. Until then it is a *handoff copy*. Either this node took it in place
 //! of a full, silent or slow replica, or this node was a replica before the leader moved the chunk to other
@@ -23,7 +29,8 @@
 //!   candidates.
 //! - A surplus copy is dropped only if each replica has just confirmed its copy, and the replicas are at
 //!   least as many as an fsync needs. Each replica promises to keep a confirmed copy for a while, so two
-//!   nodes cannot both drop theirs because of the other (`promises.rs`).
+//!   nodes cannot both drop theirs because of the other (`promises.rs`). A replica confirms each copy that it
+//!   does not know to be damaged, without reading it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -12,6 +12,11 @@
 //!   the data of small writes that each node should have in its journal, the files of the Raft log. A walk
 //!   runs after a start, after changes of the nodes or the placement, and each hour.
 //!
+//! Any node may be the source, because a chunk never changes, and the sender verifies its checksums. Repair
+//! saves nothing but the chunks: after a crash, the first walk finds what is still missing. A chunk that
+//! appears during a walk, at a position which the walk has passed, comes as an event of the log. If such
+//! events do not fit into their queue, another walk follows.
+//!
 //! # Invariants
 //!
 //! - Before each fetch, the node checks again that a file still uses the chunk, and that it is a replica. If

@@ -6,9 +6,16 @@
 //! live payloads, the data of small writes that is still in the journal (Raft's log). The pass keeps to a low
 //! rate, and gives way to applications before each chunk.
 //!
+//! The store verifies the checksums in each read, and marks a copy that fails as damaged. Repair then fetches
+//! the chunk from another node. If that fails, the pass goes on, and the repair loop keeps trying.
+//!
 //! A pass can take days, and a node can restart more often than a pass is due. So the store saves the
 //! position of the pass, and the time waited for the next one. Only the daemon's running time counts, because
 //! the wall clock may be wrong.
+//!
+//! The position is a chunk's name, and the pass goes in the order of names, so moving chunks between the
+//! store's files does not disturb it. A new chunk with a lower name waits for the next pass. If the saved
+//! position is lost, the node waits for a whole interval, and begins again.
 //!
 //! The metadata is not scrubbed here. It is read when the nodes compare their checksums of it, in the crate
 //! `cluster`.

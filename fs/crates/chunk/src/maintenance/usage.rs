@@ -25,7 +25,9 @@
 //! uses them until it has counted for itself.
 //!
 //! The counts are not replicated, and may be out of date. A wrong count can cost a needless copy or a wrong
-//! figure in `df`, but no chunk is deleted because of it.
+//! figure in `df`, but no chunk is deleted because of it. This loop only names chunks that look *dead*
+//! (without a reference, and settled), and `reclaim.rs` reads the metadata again before it drops one. The
+//! cleaner, too, finds the bytes to copy in the extents, and not in these counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
