@@ -7,8 +7,10 @@
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// Runs `call` on this thread. If this thread polls tasks, another thread polls them until `call` returns. So a slow
-/// device delays neither heartbeats nor requests that do not need it. This costs two switches between threads.
+/// Runs `call` on this thread. If this thread polls tasks, another thread polls them until `call` returns.
+/// The calling task itself stands still, with all futures that it joins or selects, so no timeout around it
+/// can end the call. So a slow device delays neither heartbeats nor requests that do not need it. This costs
+/// two switches between threads.
 pub fn in_place<T>(call: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     match flavor {

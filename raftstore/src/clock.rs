@@ -1,9 +1,13 @@
 //! The source of time. Code takes a [`Clock`] as a parameter, so that tests can move the time.
 //!
 //! There are two kinds of time, with types that cannot be mixed up. A [`Moment`] is from the monotonic clock,
-//! by which timeouts and *leases* expire, a node's permissions to use files without asking the others. A
-//! [`Timestamp`] is from the wall clock, which sets file times and starts schedules. No lease may rest on the
-//! wall clock, because a Raspberry Pi has no clock battery and can boot with a wrong date.
+//! by which timeouts and leases expire. A *lease* is a node's permission to use a file without asking the
+//! others. A [`Timestamp`] is from the wall clock, which sets file times and starts schedules. No lease may
+//! rest on the wall clock, because a Raspberry Pi has no clock battery and can boot with a wrong date.
+//!
+//! Nodes never compare their moments. The holder of a lease and the leader each measure a duration on their
+//! own clock, and the leader waits longer. Bramble assumes only that these clocks keep running, and drift by
+//! less than 10 %.
 
 use std::ops::{Add, AddAssign};
 use std::time::Duration;

@@ -7,11 +7,12 @@
 //! use them.
 //!
 //! - Data that will not shrink, such as a photo, costs almost nothing: [`looks_random`] recognises it by
-//!   samples. It judges each piece, so a text behind a photo still shrinks. It is wrong about data that
-//!   repeats only over long distances, which then stays raw.
+//!   samples. It judges each piece, so a text after a photo still shrinks. It is wrong about data that
+//!   repeats only over long distances, which then stays raw. That costs only space.
 //! - The result depends only on the data, never on the clock or the load. So the same data takes the same
 //!   space on each node.
-//! - [`expand`] accepts any bytes, and fails unless they decode to exactly the expected length.
+//! - [`expand`] accepts any bytes, and fails unless they decode to exactly the expected length. It cannot
+//!   tell wrong bytes of the right length, so the stores keep checksums of their own.
 
 use parking_lot::Mutex;
 use zstd_safe::{CCtx, DCtx};
@@ -29,7 +30,8 @@ const SAMPLE_DISTANCE_BYTES: usize = 17;
 /// bytes have 156, give or take 5.
 const RANDOM_VALUES_MIN: usize = 135;
 
-/// Limits count at least the decoded size divided by this. See [`StoredSize::weighted`].
+/// A limit of size or rate counts compressed data as at least its decoded size divided by this. See
+/// [`StoredSize::weighted`].
 const DECODED_BYTES_PARTS: u64 = 4;
 
 /// A pool of decoders for all threads. So a read seldom has to create one, and no idle thread keeps one in
@@ -114,6 +116,7 @@ pub struct Undecodable;
 pub fn expand(stored: &[u8], data: &mut [u8]) -> Result<(), Undecodable> {
     let idle = IDLE_DECODERS.lock().iter_mut().find_map(Option::take);
     let mut decoder = idle.unwrap_or_else(DCtx::create);
+    // Each call begins anew, so a decoder that has failed on damaged bytes can return to the pool.
     let len = decoder.decompress(data, stored);
 
     if let Some(slot) = IDLE_DECODERS.lock().iter_mut().find(|slot| slot.is_none()) {

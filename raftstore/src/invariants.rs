@@ -16,9 +16,11 @@ static PARTS_PER_CHANGE: AtomicUsize = AtomicUsize::new(0);
 
 /// Turns the checks on for all structures that this process creates from now on.
 ///
-/// `parts_per_change` limits their average cost. A structure of up to that many parts is checked after each
-/// change, and one of ten times that size after each tenth change. Otherwise the time to fill a structure
-/// would grow with the square of its size.
+/// `parts_per_change` limits their average cost. A structure of up to that many *parts*, the elements that a
+/// check visits, is checked after each change, and one of ten times that size after each tenth change.
+/// Otherwise the time to fill a structure would grow with the square of its size. So in a large structure, a
+/// failure may come from any change since the last check, and a fault that a later change repairs can go
+/// unnoticed.
 pub fn turn_on(parts_per_change: usize) {
     PARTS_PER_CHANGE.store(parts_per_change, Ordering::Relaxed);
 }

@@ -1,6 +1,10 @@
 //! Classifies the errors of a device, because the stores react differently to each class. A full device harms
-//! no data, so the call can be repeated later. An unreadable sector means that one file is damaged, while the
-//! others may be fine.
+//! no data that is synced, so a creation or a write can be repeated later. A failed sync must never be
+//! repeated, whatever its class: the kernel may have dropped the bytes, and would then report success. An
+//! unreadable sector means that one file is damaged, while the others may be fine.
+//!
+//! An error of neither class, such as a lack of descriptors, says nothing about the file's contents. So
+//! `is_unreadable` accepts only the errors of an explicit list.
 
 use std::io;
 

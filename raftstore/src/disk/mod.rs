@@ -23,6 +23,10 @@ pub use sim::{CrashMode, SimCounters, SimDisk};
 /// Replaces the file `path` atomically: writes `bytes` to the temporary file `draft` in the same directory,
 /// syncs it, and renames it. After a power cut, the file has either the old or the new contents. `mode` gives
 /// its permission bits; with `None`, it has those that `draft` gets by default.
+///
+/// The sync comes before the rename, or the new name could survive a power cut without the bytes. A draft
+/// that a crash has left is emptied and used again. Two calls must not use the same draft at once. After an
+/// error, `path` may have either contents.
 pub fn replace_through(
     disk: &dyn Disk,
     draft: &Path,
@@ -117,7 +121,8 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Makes the file's contents and length durable (fdatasync). After an error, the state of earlier writes
-    /// is unknown. So the caller must stop using the file, and must not sync again.
+    /// is unknown. So the caller must stop using the file, and must not sync again: the kernel may have
+    /// dropped the bytes, and a second sync would report success.
     fn sync_data(&self) -> io::Result<()>;
     /// Writes these bytes to the device and waits for that, without making them durable. Use it for a large
     /// file that is synced only once, at its end. That sync then has little left to write, and does not block
@@ -129,7 +134,7 @@ pub trait DiskFile: Send + Sync + 'static {
     /// it. [`DiskFile::set_len`] frees the space beyond the file's length.
     fn reserve(&self, _bytes: u64) {}
 
-    /// The space behind the end of the file that [`DiskFile::reserve`] has taken.
+    /// The space after the end of the file that [`DiskFile::reserve`] has taken.
     fn bytes_reserved_ahead(&self) -> u64 {
         0
     }

@@ -1,8 +1,12 @@
 //! Implements [`Disk`] and [`DiskFile`] on the machine's filesystem, as a running node uses them.
 //!
-//! Most methods are one system call. The longer ones deal with the kernel's page cache: they evict bytes so
-//! that a read really tests the device, or read only what is cached so that the caller never waits for the
-//! device. Those methods are hints. Their errors are ignored, and no promise of durability rests on them.
+//! Most methods are one system call. Durability rests on two of them: `fdatasync` for the bytes and the
+//! length of a file, and `fsync` of a directory for its names. Their errors go to the caller, and nothing
+//! here repeats a failed sync.
+//!
+//! The longer methods deal with the kernel's page cache: they evict bytes so that a read really tests the
+//! device, or read only what is cached so that the caller never waits for the device. Those methods are
+//! hints. Their errors are ignored, and no promise of durability rests on them.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};
@@ -69,6 +73,8 @@ impl Disk for RealDisk {
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        // A directory that exists already is not synced again, even if its creator has not synced its name
+        // yet.
         if dir.as_os_str().is_empty() || dir.is_dir() {
             return Ok(());
         }
@@ -177,6 +183,7 @@ impl DiskFile for RealFile {
         let offset = signed(offset)?;
         let len = signed(len)?;
 
+        // This call writes no metadata and does not flush the device's cache, so it makes nothing durable.
         let all = libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | libc::SYNC_FILE_RANGE_WRITE
             | libc::SYNC_FILE_RANGE_WAIT_AFTER;

@@ -4,6 +4,10 @@
 //! A *record* is one change of Raft's log, such as an entry or a vote. A *frame* is a group of records that
 //! is written and synced at once, into a reusable file, a *segment*. The writer thread builds frames, and
 //! recovery reads them. `format.rs` encodes the headers.
+//!
+//! The checksums of a frame and of its records begin with a *seed*, which is new for each use (*generation*)
+//! of a segment. So neither a frame that a power cut has torn nor one from an earlier use of the file passes
+//! its check. Each record has checksums of its own, so that a reader can verify one entry without its frame.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,14 +32,14 @@ pub(super) struct HeadState {
 /// Upper bound for the size of a [`HeadState`] record.
 pub(super) const STATE_RECORD_BYTES_MAX: usize = 256;
 
-/// Body of a purge record.
+/// Body of the record of a *purge*, which removes the oldest entries from the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PurgeBody {
     /// The last entry that the purge removes.
     pub(super) upto: LogId,
     /// The purged entries below this index are known to be committed, so files may still use their payload
-    /// (their file data). The payload of the other purged entries is void: a snapshot has replaced those
-    /// entries, and the cluster may have committed different ones.
+    /// (their file data). The payload of the other purged entries is void: a Raft snapshot, the leader's copy
+    /// of the whole state, has replaced those entries, and the cluster may have committed different ones.
     pub(super) trusted_end: u64,
 }
 
@@ -135,7 +139,8 @@ impl FrameBuilder {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Returns the frame, padded to whole blocks.
+    /// Returns the frame, padded to whole blocks. So the next frame shares no block with this one, and a
+    /// power cut during its write cannot harm these records.
     pub(super) fn finish(mut self, meta: FrameMeta) -> Vec<u8> {
         let body = &self.bytes[FRAME_HEADER_BYTES..];
         let header = FrameHeader {

@@ -2,7 +2,9 @@
 //! a truncation removes the newest entries, and a purge removes the oldest ones.
 //!
 //! The running journal and its recovery both use these rules, so replaying the same records gives the same
-//! bounds.
+//! bounds. The log never has a gap: an append must follow the last entry, and the other two changes remove
+//! entries only from an end. Repeating a truncation or a purge at once changes nothing. Raft decides which
+//! entries may go, and this file does not check that.
 
 use serde::{Deserialize, Serialize};
 
@@ -59,9 +61,11 @@ impl Bounds {
         }
     }
 
-    /// Removes entries up to `upto`. That may be beyond the log's end, as after a snapshot from another node.
-    /// The log is then empty, and continues after `upto`.
+    /// Removes entries up to `upto`. That may be beyond the log's end, as after a Raft snapshot, the leader's
+    /// copy of the whole state, which replaces those entries. The log is then empty, and continues after
+    /// `upto`.
     pub(super) fn purge(&mut self, upto: LogId) {
+        // An earlier purge has gone at least as far. Moving `first` back would name entries that are gone.
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
         }

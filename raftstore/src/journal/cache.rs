@@ -3,7 +3,9 @@
 //! read only here.
 //!
 //! The cache has no gaps, so an entry's position follows from its index. It evicts nothing by itself:
-//! `Core::trim_cache` does that, because it knows which entries are on the device.
+//! `Core::trim_cache` does that, because it knows which entries are on the device. The journal changes the
+//! log and this cache under one lock, and truncates both together. So the cache never returns an entry whose
+//! index Raft has given to another one.
 
 use std::collections::VecDeque;
 
@@ -25,7 +27,8 @@ pub(super) struct Cache {
 
 impl Cache {
     /// Adds the next entry. `encoded_bytes` is its size in the journal. If it does not follow the last cached
-    /// entry, the cache starts again with it.
+    /// entry, the cache starts again with it. That loses no unwritten entry: the journal accepts only
+    /// consecutive entries, so a gap can only follow a purge, which has removed the older ones from the log.
     pub(super) fn push(&mut self, entry: Entry, encoded_bytes: usize) {
         if self
             .entries

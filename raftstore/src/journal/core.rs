@@ -10,15 +10,18 @@
 //!     ^---------------------the preparer writes a new header---------------------------'
 //! ```
 //!
-//! A *frame* is a group of records with one sync. A *generation* numbers one such round of a file, and a
-//! *slot* is the number in the file's name.
+//! A *record* is one change of Raft's log, and a *frame* is a group of records with one sync. Each frame
+//! names the oldest segment that is still needed, and so *releases* the older ones. They become free only
+//! after that frame's sync, because until then a recovery would still need them. A *generation* numbers one
+//! round of a file through the three lists, and a *slot* is the number in the file's name.
 //!
 //! Invariants:
 //!
 //! - An entry of the log that is not on the device yet stays in the cache, because readers can find it
 //!   nowhere else.
 //! - A free segment is not overwritten while a reader still holds it.
-//! - Once `Core::failure` is set, it stays, and all waiting and later changes fail with it.
+//! - Once `Core::failure` is set, it stays, and all waiting and later changes fail with it. After a failed
+//!   sync, the kernel may have dropped the bytes, so a later sync would prove nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -42,7 +45,8 @@ pub type Completion = Box<dyn FnOnce(Result<(), JournalError>) + Send>;
 /// The change that a record makes to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LogChange {
-    /// Appends an entry. The number is its ticket, see [`RecordLocation::Pending`].
+    /// Appends an entry. The number is its *ticket*, which is unique. An index is not: a truncation and an
+    /// append can give it to another entry while the writer still writes this one.
     Entry(u64),
     Vote(Vote),
     TruncateAfter(Option<u64>),
@@ -224,7 +228,9 @@ impl Core {
         }
     }
 
-    /// Returns a generation that no segment has had.
+    /// Returns a generation that no segment has had: recovery begins the count above all that it has found on
+    /// the device. The checksums of frames depend on the generation, so old frames in a reused file cannot
+    /// pass as new ones.
     pub(super) fn take_generation(&mut self) -> u64 {
         let generation = self.next_generation;
         self.next_generation += 1;

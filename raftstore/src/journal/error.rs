@@ -11,8 +11,10 @@ use crate::disk;
 /// still have it. All other errors mean that this node cannot take part in the cluster in its present state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JournalError {
-    /// Acknowledged records are lost or changed. A power cut does not cause this. Unless only the read of a
-    /// payload has found it, the node must rejoin with an empty store and a new id.
+    /// Acknowledged records are lost or changed. A power cut does not cause this: it can tear only the last
+    /// write, which was not acknowledged yet. Unless only the read of a payload has found it, the node must
+    /// rejoin with an empty store and a new id. Under its old id, the others would count on votes and entries
+    /// that it has forgotten, and Raft could lose a committed change.
     #[error(
         "the journal is damaged in {segment} at byte {offset}: {detail}; \
          take this node out of the cluster and let it join again with an empty store"

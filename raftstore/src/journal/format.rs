@@ -11,10 +11,10 @@
 //! A record's *body* is a serialised Raft entry, vote or other change of the log. Its *payload* is the file
 //! data of small writes that an entry carries. The payload has a checksum of its own, and may be compressed.
 //!
-//! Segment files are overwritten in place without being cleared, so old frames lie behind the newest one. A
-//! file's *slot* is the number in its name, and each use of a file has a unique *generation*. Both go into
-//! the checksums of frames and records, so the leftovers of an earlier use fail their checks. A frame's
-//! header also has the generation itself, in case 32 bits of a checksum match by chance.
+//! Segment files are overwritten in place without being cleared, so frames of an earlier use can follow the
+//! newest one. A file's *slot* is the number in its name, and each use of a file has a unique *generation*.
+//! Both go into the checksums of frames and records, so the leftovers of an earlier use fail their checks. A
+//! frame's header also has the generation itself, in case 32 bits of a checksum match by chance.
 //!
 //! All numbers are little-endian. This module does no I/O. Its decoders take any bytes without a panic.
 
@@ -223,7 +223,9 @@ impl FrameHeader {
     }
 
     /// Returns `None` unless these bytes start with a valid frame header. `seed_of` returns the seed for the
-    /// generation in the header.
+    /// generation in the header. A caller that reads a known generation must return that one's seed: with the
+    /// seed of the header's own generation, a frame of an earlier use is valid, too. This does not check the
+    /// body, which a power cut may have torn, so the caller must compare `body_crc`.
     pub(super) fn decode(bytes: &[u8], seed_of: impl FnOnce(u64) -> ChecksumSeed) -> Option<Self> {
         let bytes = bytes.get(..FRAME_HEADER_BYTES)?;
         if bytes[0..4] != FRAME_MAGIC {

@@ -5,11 +5,14 @@
 //! Each change takes the same path. Under one lock, it updates the log in memory and queues a record. Then it
 //! queues a completion, a callback that the writer thread calls once all records before it are synced. So:
 //!
-//! - Readers see a change at once, but its caller is told of success only when it is durable. The exception
-//!   is `purge`, which drops the oldest entries: a crash that undoes it only leaves a longer log.
-//! - Records reach the device in the order of the calls.
+//! - Readers see a change at once, but its caller is told of success only when it is durable. That is enough
+//!   for Raft, which counts this node's copy of an entry only after the completion. The exception is `purge`,
+//!   which drops the oldest entries: a crash that undoes it only leaves a longer log.
+//! - Records reach the device in the order of the calls. So a crash loses only the newest ones, and an entry
+//!   never survives without the truncation before it.
 //! - Appends wait while too many bytes are queued, so a slow device cannot fill the memory.
-//! - After a failed write or sync, the journal is *poisoned*: all waiting and later changes fail.
+//! - After a failed write or sync, the journal is *poisoned*: all waiting and later changes fail. The kernel
+//!   may have dropped the bytes, so a second sync could report success without them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -275,7 +278,7 @@ impl Journal {
     /// low watermark (see [`Journal::set_payload_low_watermark`]).
     ///
     /// Usually, this returns before the purge is durable. It waits for the device only if the log lacks the
-    /// entry `upto`, as after a snapshot from another node.
+    /// entry `upto`, as after a Raft snapshot, the leader's copy of the whole state.
     pub async fn purge(&self, upto: LogId) -> Result<(), JournalError> {
         {
             let mut core = self.shared.lock();
@@ -306,9 +309,9 @@ impl Journal {
     }
 
     /// Records that the cluster has committed this entry, and so all entries before it. The journal does not
-    /// write this at once, but with the next frame. [`Journal::payload`] returns the payload of committed
-    /// entries only. In a running node, Raft calls this through `LogStore`. Code that applies entries without
-    /// Raft must call it by itself.
+    /// write this at once, but with its next sync. A crash may thus forget it, and the leader then says it
+    /// again. [`Journal::payload`] returns the payload of committed entries only. In a running node, Raft
+    /// calls this through `LogStore`. Code that applies entries without Raft must call it by itself.
     pub fn note_committed(&self, id: LogId) {
         let mut core = self.shared.lock();
         if core.log.note_committed(id) && core.committed.is_none_or(|known| known.index < id.index) {
@@ -349,7 +352,8 @@ impl Journal {
     }
 
     /// Tells the journal that no file uses the payload of an entry below `index`, so that it may drop such
-    /// payload once the entry is purged. The low watermark only rises, and a restart resets it to 0.
+    /// payload once the entry is purged. The low watermark only rises, and a restart resets it to 0. That is
+    /// the safe side, because the journal then drops no such payload until the next call.
     pub fn set_payload_low_watermark(&self, index: u64) {
         self.shared.lock().log.set_low_watermark(index);
     }

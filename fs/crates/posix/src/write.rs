@@ -5,6 +5,10 @@
 //! devices as immutable *chunks*, to which its ops refer. The daemon's usual backend, which keeps writes in
 //! memory, takes up to a chunk's size in the op, and decides itself what becomes a chunk.
 //!
+//! All ops of one write belong to the *session*, the node's connection to the cluster, in which the call
+//! began. If that session ends, they fail, because other nodes may have changed the file meanwhile. A *lease*
+//! is the leader's permission to use a file, which the node returns when another node needs it.
+//!
 //! The rest of this file keeps the kernel's caches right. Files that are open for writing bypass the page
 //! cache (direct I/O), but readers and mappings of the same file use it. The kernel locks no page for a
 //! direct write, so a reader can fetch the old bytes until the node has applied the new ones. Therefore **a
@@ -54,6 +58,7 @@ impl Vfs {
         drop(turn);
 
         // Until now, a reader could fetch the old bytes into the page cache (`fuse_direct_io` locks no page).
+        // The pages are dropped after an error, too, because the write may have taken effect all the same.
         self.invalidations().push_range(ino, range);
         self.expire_attributes(ino);
 
@@ -110,6 +115,8 @@ impl Vfs {
         let overwrites = !request.append && self.size(request.ino).is_ok_and(|size| request.offset < size);
         // This waits if writers fill the devices faster than their garbage is freed.
         self.backend.limit_write_rate(len, overwrites).await;
+        // A write must remove the file's capabilities, as on any Linux filesystem. That comes first, so that
+        // the new bytes cannot be executed with the privileges of the old ones.
         if let Some(inode) = self.backend.reader().inode(request.ino)? {
             self.drop_capability(&inode).await?;
         }
@@ -164,7 +171,8 @@ impl Vfs {
     }
 
     /// Stores the pieces as chunks concurrently, but adds them to the file in order. If one fails, the
-    /// earlier ones count, and the result is a short write.
+    /// earlier ones count, and the result is a short write. Each piece is an op of its own, so another write
+    /// can come between two pieces, also of an append.
     async fn write_pieces(
         &self,
         session: CallSession,

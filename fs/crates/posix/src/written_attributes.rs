@@ -13,8 +13,9 @@
 //!
 //! **Invariants.**
 //!
-//! - An answer first sets the mark, and then checks that it is still current. So either the answer sees a
-//!   change, or the change sees the mark.
+//! - An answer first sets the mark, and then checks that it is still current. A change is first applied, and
+//!   then looks for the mark. So either the answer sees the change, and is not cached, or the change sees the
+//!   mark.
 //! - A mark stays until its notification has ended, so that a second change cannot reply before that.
 
 use std::collections::HashMap;
@@ -40,6 +41,8 @@ impl Vfs {
     /// Marks a file if it is open for writing. Returns whether it is.
     pub(super) fn mark_if_written(&self, ino: Ino) -> bool {
         let mut marks = self.attribute_marks.0.lock();
+        // This check and that of `unmark_unless_written` both run under the lock of the marks. So a close
+        // cannot come between the check and the mark, and leave a mark that nobody removes.
         if !self.locks.is_written(ino) {
             return false;
         }

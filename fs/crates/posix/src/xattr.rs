@@ -1,5 +1,9 @@
 //! Extended attributes, including POSIX ACLs and file capabilities. This file checks their names and sizes,
 //! and submits each change as one *op* on the replicated metadata. The kernel has checked the permissions.
+//!
+//! A read uses this node's copy of the metadata, once `has_xattrs` has made sure that it is current. This
+//! file does not check whether an attribute exists before it changes one. The op decides that in the same
+//! step as the change, so of two concurrent calls with `XATTR_CREATE`, only one succeeds.
 
 use bytes::Bytes;
 use raftstore::meta::{Ino, Inode, NAME_BYTES_MAX, Op, Refusal, XATTR_BYTES_MAX, XattrMode};
@@ -39,8 +43,9 @@ impl Vfs {
     }
 
     /// Whether the inode has any extended attribute. Afterwards, this node's copy of them is current too.
-    /// getattr gets a *lease* that covers the inode, and no other node may change an extended attribute
-    /// before this node has returned it. That also holds if the lease is one for a whole range of inodes.
+    /// getattr gets a *lease*, the leader's permission to read the inode, and no other node may change an
+    /// extended attribute before this node has returned it. That also holds if the lease is one for a whole
+    /// range of inodes.
     async fn has_xattrs(&self, ino: Ino) -> Result<bool, FsError> {
         Ok(self.getattr(ino).await?.has_xattrs)
     }
@@ -77,12 +82,14 @@ impl Vfs {
         self.submit_for_nothing(Op::RemoveXattr { ino, name }).await
     }
 
-    /// Removes the file's capabilities. Each change of contents or owner must do this.
+    /// Removes the file's capabilities. Each change of contents or owner must do this, so that a changed
+    /// executable does not keep the privileges of the old one.
     pub(super) async fn drop_capability(&self, inode: &Inode) -> Result<(), FsError> {
         if !inode.has_xattrs || self.backend.reader().xattr(inode.ino, CAPABILITY)?.is_none() {
             return Ok(());
         }
         match self.remove_xattr(inode.ino, CAPABILITY).await {
+            // Another call has removed them since the check above.
             Err(FsError::Refused(Refusal::NoAttribute)) => Ok(()),
             other => other,
         }

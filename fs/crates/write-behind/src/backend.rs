@@ -13,7 +13,8 @@
 //! A change ends in one of three ways. Most are made in memory and wait in a *queue*, which a task, the
 //! *flusher*, commits later. To *flush* is to wait for that commit. A *direct* change is one that only the
 //! cluster can decide: the node holds its leases, commits the queue, and proposes it. A change that needs no
-//! lease goes straight to the inner backend, as do the calls about chunks.
+//! lease goes straight to the inner backend, as do the calls about chunks. The *inner* backend commits each
+//! change through Raft, and answers only after this node has applied it.
 //!
 //! # Invariants
 //! - Granted leases arrive *pinned*: a recall waits until the call has used them. Otherwise two nodes could
@@ -383,6 +384,8 @@ impl WriteBehindShared {
             return answer;
         }
 
+        // The inner backend has answered, so this node's state shows the outcome. Only now may the gate open,
+        // or the next change in memory would be decided on a state that lacks this one.
         let changed = gate.pinned.keys.clone();
         let kernel_cached_until = self.state().leases.kernel_cached_until(&changed);
         drop(gate);
@@ -540,7 +543,9 @@ impl WriteBehindShared {
         Ok(())
     }
 
-    /// Refreshes at most as many inodes as one message can request.
+    /// Refreshes at most as many inodes as one message can request. The leases need not outlast this call:
+    /// the reader is promised only the changes that were acknowledged before it began, and this node's state
+    /// keeps those.
     async fn refresh_part(self: &Arc<Self>, read_set: ReadSet<'_>) -> Result<(), BackendError> {
         self.attempt(|state, pinned| {
             state.failure()?;
@@ -574,7 +579,9 @@ impl WriteBehindShared {
         Ok(bytes)
     }
 
-    /// Serves fsync and syncfs: commits what they cover, and then lets the inner backend sync.
+    /// Serves fsync and syncfs: commits what they cover. A commit is durable on a majority of the devices, so
+    /// the inner backend's sync only checks that this node's journal has not failed. Success does not say
+    /// that no earlier change was lost: the POSIX layer asks [`WriteBehindShared::losses`] for that.
     async fn sync(&self, what: SyncWhat) -> Result<(), BackendError> {
         let files = match what {
             SyncWhat::Everything => Files::All,

@@ -13,9 +13,10 @@
 //! | rename, link | They enter the queue before the change. | The call waits for their commit, once. |
 //!
 //! The table counts the bytes that no earlier close, rename or link has put into the queue. A file without a
-//! name is exempt, because nobody finds it after the node's death. A large file stays outside because it
-//! would hold up the queue, and with it the calls of other applications. A removal or a truncation needs no
-//! rule, because it commits after the queue's earlier entries.
+//! name is exempt, because nobody finds it after the node's death. A rename or link waits only once, because
+//! the bytes that are uncommitted after that wait are newer than the call. A large file stays outside of the
+//! queue because it would hold up the queue, and with it the calls of other applications. A removal or a
+//! truncation needs no rule, because it commits after the queue's earlier entries.
 //!
 //! A close also waits if over 256 KiB were written since the open or the last such wait, even if most of them
 //! have committed. And it waits if the queue has too many bytes of closed files:
@@ -28,7 +29,8 @@
 //! # Early commits
 //! Without an fsync, changes wait for up to 5 seconds. A close after a write, a rename and a link get an
 //! *early commit* at the next tick of the flusher (the task that commits), every 500 ms, as far as a budget
-//! allows: see [`EarlyCommits`].
+//! allows: see [`EarlyCommits`]. Early commits only shorten the time in which a change can be lost. The order
+//! above does not depend on them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -169,6 +171,7 @@ impl WriteBehindState {
         if !self.queue_if_small(ino)? {
             return Ok(true);
         }
+        // The file has no uncommitted bytes, or it has no name.
         if self.pending.sizes_of(ino).closed_bytes == 0 {
             return Ok(false);
         }

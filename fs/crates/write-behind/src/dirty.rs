@@ -3,7 +3,9 @@
 //! Later bytes replace earlier ones in memory, so a page that a database overwrites a hundred times commits
 //! once. Any sequence of writes and truncations reduces to one truncation, at the smallest size, followed by
 //! ranges that do not overlap. A truncation drops the ranges beyond its size at once, so all remaining ranges
-//! lie on top of it. The file's size is no part of a layer: the inode has it.
+//! lie on top of it. The file's size is no part of a layer: the inode has it. A later, larger truncation need
+//! not be kept either, because it only adds zeros, and all bytes beyond the smallest size read as zeros
+//! unless a range covers them.
 //!
 //! `dirty_file.rs` stacks the layers of a file over its committed contents. [`runs`] joins the ranges of a
 //! layer for their commit.
@@ -90,7 +92,7 @@ impl Layer {
         self.cut = Some(self.cut.map_or(size, |cut| cut.min(size)));
     }
 
-    /// Adds the changes of a later layer.
+    /// Adds the changes of a later layer. Its cut comes first, because its ranges lie on top of that cut.
     pub(super) fn absorb(&mut self, later: Self) {
         let logged_bytes = self.logged_bytes + later.logged_bytes;
         if let Some(size) = later.cut {

@@ -12,7 +12,7 @@
 //!
 //! The parts of a file commit oldest first, so newer bytes always end up on top. A part that is ready
 //! therefore waits for an older one that is still being stored. `Pending` owns all dirty files and the queue,
-//! and makes all calls here. The invariants are at [`DirtyFile`].
+//! and makes all calls here, under the node's one lock. The invariants are at [`DirtyFile`].
 
 mod invariants;
 
@@ -335,7 +335,8 @@ impl DirtyFile {
     /// Lets the log carry all bytes that are not in chunks yet, and makes a part of the active ones.
     ///
     /// That includes parts that are being stored. Their store operation can also have the large files of
-    /// other applications, for which this file must not wait. So these parts will ignore its result.
+    /// other applications, for which this file must not wait. So these parts will ignore its result. No file
+    /// ever refers to those copies in the chunks, so the bytes still commit only once.
     ///
     /// `has_last_entry` says that the last entry of the queue belongs to this file, and is in no batch. The
     /// active bytes then join that part.
@@ -442,7 +443,8 @@ impl DirtyFile {
         }
     }
 
-    /// The present batch is committed.
+    /// The present batch is committed, and this node has applied it. So a read finds the bytes of its parts
+    /// in the committed contents from now on.
     pub(super) fn committed(&mut self) {
         self.drop_parts(..self.batched);
         self.queued -= std::mem::take(&mut self.batched);

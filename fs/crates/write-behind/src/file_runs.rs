@@ -1,14 +1,15 @@
 //! Requests leases ahead for an application that reads or changes one file after the other, such as `cp -a`,
-//! `chown -R` or `rm -r`. A *lease* is the leader's permission to use an inode, so the application would
-//! otherwise wait for the leader at each file.
+//! `chown -R` or `rm -r`. A *lease* is the leader's permission to read an inode (shared) or to change it
+//! (exclusive). Without these requests, the application would wait for the leader at each file.
 //!
 //! A *run* is a series of files that were used in the order in which `find` visits them. When a call other
 //! than a write or a lock lacks a lease, `state.rs` calls [`RecentRuns::requests_ahead`]. That checks whether
 //! a recent run has expected the file, and otherwise begins a new run. It then walks the tree from that file
 //! on, requests the leases of the next entries, and remembers them as the files that the run expects.
 //!
-//! No call waits for these requests, so a wrong guess cannot make an answer wrong. But it takes leases from
-//! other nodes. Three rules keep that cost small:
+//! A wrong guess cannot make an answer wrong: the leader grants these leases like any others, and each call
+//! still checks that the node holds those that it needs. No call waits for these requests. But a wrong guess
+//! takes leases from other nodes. Three rules keep that cost small:
 //! - A run gets leases ahead only from [`RUN_FILES_MIN`] files on, and then in proportion to its length.
 //! - Files that the application skips shorten the run, or end it.
 //! - The requests stay in the lowest directory that contains the whole run, so that a neighbouring database
@@ -185,8 +186,8 @@ impl RecentRuns {
             if !was_leased && !requested.contains(&lease.key) {
                 group.insert(lease);
                 // The request includes the file's directories. Another node may have created the file, and
-                // then has its lease without the leader's knowledge. It tells the leader before it releases
-                // the directory, so the grant cannot miss that conflict.
+                // then has its lease without the leader's knowledge. That node tells the leader before it
+                // releases the directory's lease, so the grant cannot miss that conflict.
                 let path = walk.path().skip_while(|ino| run.common_path.last() != Some(ino));
                 let mode = LeaseMode::Shared;
                 group.extend(path.map(|ino| Lease::of_inode(ino, mode)).filter(is_missing));

@@ -3,12 +3,14 @@
 //! A node acknowledges changes from memory, and numbers them. Changes of names and attributes wait in a
 //! queue, and written bytes in their file. A task, the *flusher*, commits them in *batches*, one at a time.
 //!
-//! A *flush* is a wait for that commit: by an fsync, a close or another call, or by a node that needs a lease
-//! back. It covers all queued changes that were made before it, but written bytes only of the files that it
-//! names. The flusher reads the waiting flushes to choose its next batch, and calls
-//! [`FlushRequests::complete`] whenever changes have committed. A flush succeeds only once all that it covers
-//! has committed. If the node can commit nothing any more, as after the end of its session, all remaining
-//! flushes fail.
+//! A *flush* is a wait for that commit: by an fsync, a close or another call, or by the return of a *lease*,
+//! the leader's permission to change an inode in memory. It covers all queued changes that were made before
+//! it, but written bytes only of the files that it names. The flusher reads the waiting flushes to choose its
+//! next batch, and calls [`FlushRequests::complete`] whenever changes have committed. A flush succeeds only
+//! once all that it covers has committed. If the node can commit nothing any more, as after the end of its
+//! session, all remaining flushes fail. A flush remembers the number of the newest change at its arrival, so
+//! later writes cannot keep it waiting. The node's one lock covers the changes and this list, so no commit
+//! can come between taking that number and adding the flush.
 //!
 //! # Group commit
 //! Threads that sync in a loop would split into two groups with alternating batches. Each fsync would wait
@@ -106,7 +108,9 @@ impl FlushRequests {
         }
     }
 
-    /// Completes the flushes whose changes are committed. Returns their number.
+    /// Completes the flushes whose changes are committed. Returns their number. `Pending::is_committed` only
+    /// looks whether such a change is still pending. So a node that drops its changes must fail the waiting
+    /// flushes before it calls this again, or they would succeed.
     pub(super) fn complete(&mut self, pending: &Pending) -> usize {
         let before = self.waiting.len();
         let is_committed = |request: &mut FlushRequest| pending.is_committed(&request.files, request.number);

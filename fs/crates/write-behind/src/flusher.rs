@@ -10,8 +10,8 @@
 //!   ranges of as many files as fit.
 //!
 //! If too few devices take a chunk, the log carries its bytes instead. From that refusal on, the cluster
-//! counts as full, so that applications get errors, and the flusher offers them only a small test chunk now
-//! and then. Once they take that, all is as before.
+//! counts as full, so that applications get errors, and the flusher offers the devices only a small test
+//! chunk now and then. Once they take that, all is as before.
 //!
 //! # Invariants
 //! - One batch commits at a time, so changes commit in the order of the queue.
@@ -335,7 +335,8 @@ impl WriteBehindShared {
                         .note_completed(completed, now.since(began), now);
                 }
             }
-            // The cluster has applied nothing of this batch, and never will.
+            // The cluster has not applied this proposal, and never will. Earlier proposals of the batch may
+            // have committed, but all its changes count as lost.
             Err(BackendError::Meta(MetaError::SessionExpired(_))) => self.end_session(session),
             Err(error) => return Err(error),
         }
@@ -364,7 +365,17 @@ impl WriteBehindShared {
     /// Commits one proposal. The state machine limits the work of one log entry, and refuses the items beyond
     /// that with `EntryFull`. Those follow in further entries. All items were acknowledged, so none may be
     /// left out and the order must stay.
+    ///
+    /// The first item with `EntryFull` may be done in part, if it carries bytes of a file. Proposing it again
+    /// is safe, because it sets absolute offsets and attributes, and the node's lease has kept other writers
+    /// away. The loop ends, because the first item of an entry is always decided, or comes further than
+    /// before.
+    ///
+    /// The inner backend commits each entry exactly once, even if the leader changes, and answers only after
+    /// this node has applied it.
     async fn propose(&self, session: SessionId, proposal: BatchProposal) -> Result<(), BackendError> {
+        // `_guards` lives until the last entry is answered. The cluster may delete a chunk that has neither a
+        // guard nor a file that refers to it.
         let BatchProposal {
             mut items,
             payload,

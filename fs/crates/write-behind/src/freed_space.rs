@@ -9,6 +9,10 @@
 //! tries the change again. That function commits the project's pending changes. If the project has orphans,
 //! it then waits until its usage falls, or until the leader has had enough time. Orphans that outlast that
 //! time are taken to be open, and are remembered, so that not each refusal waits for them again.
+//!
+//! Nothing here allows a change or deletes a file: the repeated change passes the whole check of the quota
+//! again. So a wrong guess about an orphan costs only a needless wait, or a refusal that a longer wait would
+//! have avoided. `backend.rs` limits the number of waits for one change.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -67,6 +71,8 @@ impl WriteBehindShared {
             }
             Ok(true)
         };
+        // `allow_for_reaping` waits longer than `REAP_TIMEOUT` while a node is falling silent, because the
+        // leader frees a file only after each node has said that it does not use it.
         tokio::select! {
             freed = freed => return freed,
             () = self.inner.allow_for_reaping(REAP_TIMEOUT) => {}

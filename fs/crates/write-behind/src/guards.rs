@@ -1,11 +1,13 @@
 //! Guards that end a call's hold on leases when they are dropped.
 //!
 //! A *lease* is the leader's permission to use an inode, and the leader can ask for it back. A call *pins*
-//! the leases that it uses, and the node does not return a pinned lease to the leader. A call's future can be
-//! dropped at any await, for example when its application is killed. A pin that stayed behind would make
-//! other nodes wait forever, so the guards here own the pins of calls.
+//! the leases that it uses, and the node does not return a pinned lease to the leader. Pins are counted, so a
+//! guard ends only those of its own call. A call's future can be dropped at any await, for example when its
+//! application is killed. A pin that outlived its call would make other nodes wait forever, so the guards
+//! here own the pins of calls.
 //!
-//! Dropping a guard can take the lock of the state, so the caller must not hold that lock then.
+//! Dropping a guard can take the lock that protects the node's leases and uncommitted changes (`state`), so
+//! the caller must not hold that lock then.
 
 use std::sync::Arc;
 
@@ -45,6 +47,7 @@ pub(super) struct PinGuard {
 
 impl Drop for PinGuard {
     fn drop(&mut self) {
+        // The task that returns a lease to the leader waits for this notification.
         if self.shared.state().leases.unpin(&self.pinned) {
             self.shared.changed.notify_waiters();
         }
@@ -53,7 +56,9 @@ impl Drop for PinGuard {
 
 /// The inodes of a *direct* change, which the cluster decides while this node holds the leases. Until this is
 /// dropped, they are *gated*: no other change on this node may touch them. Their leases stay pinned for as
-/// long.
+/// long. The node decides other changes from its own state, which lacks the direct one until the cluster has
+/// answered. The task that proposes the change owns this guard, and runs to its end even if the caller goes
+/// away.
 pub(super) struct InodeGate {
     pub(super) shared: Arc<WriteBehindShared>,
     pub(super) pinned: Pinned,

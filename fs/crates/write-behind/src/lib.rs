@@ -14,6 +14,11 @@
 //! old, or when there are many. It commits one batch at a time. Changes that arrive meanwhile form the next
 //! one.
 //!
+//! Other nodes see these changes all the same. Before the leader grants a conflicting lease, it *recalls*
+//! this node's lease, and the node commits its changes and only then returns it. A node that cannot be
+//! reached stops using its leases by its own clock, before the leader grants them to others. In that case,
+//! and if the node dies, changes that no fsync has covered can be missed or lost.
+//!
 //! Some changes only the cluster can decide: sharing bytes between files, or a lock for which another node
 //! waits. These are *direct* changes. This node first commits its queue, then proposes the direct change.
 //! Until it has the answer, it makes no other change to the same inodes.

@@ -1,7 +1,9 @@
 //! The files on which applications wait for a file lock of another node.
 //!
-//! A node normally takes and releases locks in memory, and commits that late or never. A waiter on another
-//! node must not wait so long. So the nodes tell each other through Raft's log, which each node applies:
+//! A node normally takes and releases locks in memory, under the file's *lease*, the leader's permission to
+//! use it. It commits them before it returns that lease, so no two nodes grant conflicting locks. Otherwise
+//! it commits them late or never. A waiter on another node must not wait so long for a release. So the nodes
+//! tell each other through Raft's log, which each node applies:
 //! 1. The waiter's node proposes the blocked lock. That entry takes no lock. It only *announces* the wait,
 //!    for all waiters of the file on this node.
 //! 2. The holder's node applies that entry, and from then on commits a release on this file at once.

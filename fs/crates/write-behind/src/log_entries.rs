@@ -8,15 +8,22 @@
 //! payload.
 //!
 //! A log entry carries at most `CHUNK_BYTES_MAX` of payload, and an op at most `PROPOSED_PIECES_MAX` pieces.
-//! So a batch can need several proposals, and a file several ops. The flusher commits them in their order.
+//! So a batch can need several proposals, and a file several ops. The *flusher*, the task that commits,
+//! proposes them in their order. A range in memory has at most 1 MiB, so it always fits into an empty
+//! payload.
+//!
+//! The proposals of a batch are not atomic together: if the node dies between two, a file can have its new
+//! size and only some of its new bytes. No fsync has confirmed those bytes, because the flusher answers
+//! waiting calls only after the last proposal.
 //!
 //! # Invariants
 //! - The items keep the order of the batch.
 //! - Only the first op for a file's bytes has their truncation (`cut`). A second one would cut off the pieces
 //!   before it.
-//! - Each proposal has a note for the *mount log*, from which the next daemon learns what it must repeat
-//!   after a crash. Only the note of the last proposal counts the bytes of the batch's files as committed,
-//!   because a file can span several proposals.
+//! - Each proposal has a note for the *mount log*, the memory that outlives the daemon, from which the next
+//!   daemon learns what it must repeat after a crash. Only the note of the last proposal counts the bytes of
+//!   the batch's files as committed, because a file can span several proposals. After an earlier proposal,
+//!   the next daemon thus repeats all those writes, which puts the same bytes at the same offsets.
 
 use std::sync::Arc;
 

@@ -6,8 +6,12 @@
 //! rest of it leaves of `memory_bytes_aim`: three quarters for written bytes, and one for the queue of other
 //! changes. Each share stays between a minimum and a maximum, so writers make progress however large the
 //! process is. A change that would pass the budget waits for a commit. `state.rs` checks that, and makes two
-//! exceptions: a single write always fits, and files that applications sync have a small allowance of their
-//! own.
+//! exceptions: a single write of any size fits if no other bytes are pending, and files that applications
+//! sync have a small allowance of their own.
+//!
+//! The budget only decides when writers wait, and when and in which amounts their changes commit. If it falls
+//! below what is pending already, nothing is dropped, and further changes wait until commits have freed
+//! enough.
 
 use super::WriteBehindOptions;
 

@@ -6,6 +6,10 @@
 //! a *queue*, and an *overlay* of rows shows them to reads. The options say how much may be pending, when the
 //! flusher begins, and which of the two ways it takes. The daemon derives them from the speed of its device,
 //! and the simulation makes them small.
+//!
+//! An fsync commits all that it covers, whatever these values are. They decide the speed, the memory, the
+//! wear of the devices, and how many unsynced changes the death of a node can lose. A *lease* is the leader's
+//! permission to use an inode without asking.
 
 use std::time::Duration;
 
@@ -133,8 +137,8 @@ impl WriteBehindOptions {
         let mut options = Self::default();
         let bytes_in = |time| usize::try_from(device.bytes_in(time)).unwrap_or(usize::MAX);
 
-        // A slow device is busy with one store operation, and other applications' syncs would wait behind
-        // more chunks.
+        // A slow device is busy with one store operation, and other applications' syncs would have to wait
+        // for more chunks.
         if bytes_in(BATCH_TIME) >= 2 * BATCH_BYTES_MAX {
             options.file_stores_max = OVERLAPPING_STORES;
             // The chunks in flight need the memory, and a fast device takes a burst as quickly as it comes.

@@ -6,10 +6,13 @@
 //! replaced file writes among the restored ones.
 //!
 //! Several pauses can overlap, and `state.rs` makes changes wait while any of them lasts.
-//! [`ChangePauses::delays`] has the exceptions.
+//! [`ChangePauses::delays`] has the exceptions. It asks under the same lock under which it makes a change in
+//! memory, and under which a pause begins. So each such change either waits, or precedes the pause and is
+//! covered by the commit that follows.
 //!
 //! Each pause ends by itself, because the node that asked for it can die. So whoever ends a pause learns
-//! whether it has really lasted until then.
+//! whether it has really lasted until then. If it has not, the node that took the snapshot reports that it
+//! can lack this node's last changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,8 +43,8 @@ impl ChangePauses {
     }
 
     /// Whether `change` must wait. Locks and the kernel's write-back of mapped pages go on, because this node
-    /// may need them to end before it can return a lease that another node wants. Operations on volumes go
-    /// on, too: the snapshot itself is one.
+    /// may need them to end before it can return a *lease*, its permission to use a file, that another node
+    /// wants. Operations on volumes go on, too: the snapshot itself is one.
     pub(super) fn delays(&self, change: &RequestedChange<'_>) -> bool {
         self.is_active(change.now)
             && !change.from_mapping

@@ -18,6 +18,10 @@
 //! the overlay drop the rows, so no read misses a change in between. Each step is also recorded in the *mount
 //! log*, from which the next daemon repeats the uncommitted changes if this one ends.
 //!
+//! The commit has the same effect as the change in memory for two reasons. The overlay runs the state
+//! machine's own `apply`, and the caller holds the leases of all that `apply` reads, so no other node changes
+//! it until the commit. The caller also holds the node's one lock for each call here.
+//!
 //! A *project* is a directory tree whose usage is counted, for its quota. The invariants are at [`Pending`].
 
 mod batch;
@@ -254,7 +258,10 @@ impl Pending {
         self.queue.iter().all(|queued| queued.lock_change().is_some())
     }
 
-    /// Whether all changes up to `number` are committed. Written bytes count only for `files`.
+    /// Whether all changes up to `number` are committed. Written bytes count only for `files`. An entry
+    /// leaves the queue, and a part its file, only when it has committed or needs no commit, so it is enough
+    /// to look at the oldest ones. The exception is [`Pending::clear`], whose caller fails all waiting
+    /// flushes.
     pub(super) fn is_committed(&self, files: &Files, number: u64) -> bool {
         let is_newer = |file: &DirtyFile| file.oldest().number > number;
         let is_queue_committed = self.queue.front().is_none_or(|queued| queued.number > number);
@@ -552,7 +559,9 @@ impl Pending {
         self.log.batch_done();
     }
 
-    /// Drops the overlay's rows of all changes up to this number. Rows of files with uncommitted bytes stay.
+    /// Drops the overlay's rows of all changes up to this number. A row stays if a later change has touched
+    /// it, too. So does the inode of a file with uncommitted bytes, because only the overlay has its new size
+    /// and times.
     fn drop_overlay_rows(&mut self, upto: u64) {
         if upto > self.committed {
             // The leases of these changes can end now, so the next daemon must not repeat them.

@@ -7,6 +7,9 @@
 //! of changes that would commit in [`QUEUE_TIME`] at that rate. It falls at once, rises by at most an eighth
 //! for each batch, and stays between [`QUEUED_MIN`] and the option `queued_max`, which wins if it is lower.
 //! While the queue is at its limit, changes wait, except for small writes to files that applications sync.
+//!
+//! If the limit falls below the length of the queue, nothing is dropped. The task begins to commit at half of
+//! the limit, so a waiting change always has a commit to wait for.
 
 use std::time::Duration;
 

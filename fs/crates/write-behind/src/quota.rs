@@ -1,9 +1,11 @@
 //! Checks quotas on this node, before it acknowledges a change.
 //!
 //! A quota limits the bytes and inodes of a *project*, which is a directory tree. The node answers a change
-//! from memory, and the cluster must not refuse it later. So the check has to happen here: the committed
-//! usage, this node's *pending* (acknowledged, but uncommitted) changes and the new change must fit the limit
-//! together. `state.rs` calls [`WriteBehindState::check_quota`] before it makes a change in memory.
+//! from memory, and the cluster must not refuse it later, so the commit checks no quota. The check has to
+//! happen here: the committed usage, this node's *pending* (acknowledged, but uncommitted) changes and the
+//! new change must fit the limit together. `state.rs` calls [`WriteBehindState::check_quota`] before it makes
+//! a change in memory. It holds one lock over both steps, so two changes on this node cannot both take the
+//! last free bytes.
 //!
 //! Pending changes count with an upper bound. If a change fails only because of them, the node commits them,
 //! which gives the exact usage, and checks again.
@@ -34,10 +36,11 @@ use super::state::{Attempt, RequestedChange, WriteBehindState};
 const CLOSE_BYTES: u64 = 64 << 20;
 /// As [`CLOSE_BYTES`], for the number of inodes.
 const CLOSE_INODES: u64 = 65_536;
-/// Pending changes of a close project are committed when they are this old and the flusher checks them.
+/// Pending changes of a close project are committed when they are this old and the *flusher*, the task that
+/// commits, checks them.
 const CLOSE_AGE_MAX: Duration = Duration::from_millis(250);
 /// Extents that are read to find out how much new space a write takes. If the range has more of them, it
-/// counts as new as a whole.
+/// counts as new as a whole, which errs towards a refusal.
 const EXTENTS_MAX: usize = 256;
 /// An overwrite of whole sectors is always free. Such writes cannot split a file into more than one extent
 /// for each sector.

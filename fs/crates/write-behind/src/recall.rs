@@ -10,6 +10,11 @@
 //! [`WriteBehindShared::try_release`] checks all conditions under the lock of the state, and either releases
 //! the lease or names the next obstacle. On the way it *closes* the lease, so that no new call can use it.
 //!
+//! The next holder applies Raft's log up to its grant before it uses the lease, so it sees all that this node
+//! has committed before the release. If this node does not answer at all, it stops using its leases by its
+//! own clock, before the leader grants them to others. All leases belong to the node's *session*, its
+//! connection to the cluster, and end with it.
+//!
 //! A hand-over of a changed inode costs a commit. So a node whose applications are busy with the inode first
 //! keeps the lease for a moment, and one commit pays for many calls.
 //!
@@ -125,6 +130,7 @@ impl LeaseHolder for WriteBehindHolder {
                     leases: vec![(key, None)],
                 });
             } else if state.leases.recalled(key, keep) {
+                // A repeated recall does not get here, so each lease has only one such task.
                 task::spawn(give_up(Arc::clone(self.shared()), key));
             }
         }
@@ -366,7 +372,8 @@ impl WriteBehindShared {
         }
 
         // This node gave itself the leases of the files that it created. Once this lease is released, other
-        // nodes can find those files by name. So the leader must learn of their leases first.
+        // nodes can find those files by name. So the leader must learn of their leases first. The link
+        // delivers the two messages in their order.
         if let Some(claim) = state.leases.claim() {
             state.send_to_leader(claim);
         }
@@ -374,8 +381,8 @@ impl WriteBehindShared {
             state.send_to_leader(release);
         }
 
-        // Remember that another node has taken the lease. If it comes back, the kernel may cache less under
-        // it, so that the next recall is quicker.
+        // Remember that another node has taken the lease. If the lease comes back, the kernel gets to cache
+        // less under it, so that the next recall is quicker.
         if !state.leases.holds(key)
             && let Some(ino) = key.ino()
             && let Ok(Some(inode)) = state.reader_ref().inode(ino)

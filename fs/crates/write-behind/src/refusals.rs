@@ -6,7 +6,10 @@
 //! applications must learn at their next fsync.
 //!
 //! There is one exception. The cluster deletes files that have no name, or whose volume is removed, without
-//! their leases. A change of such a file would have been deleted with it, so its refusal is no loss.
+//! their leases. A change of such a file would have been deleted with it, so its refusal is no loss. That
+//! needs all inodes that the change names to be deleted: if one still exists, an application could miss the
+//! change there. Inode numbers are never used again, so a later state cannot show another file under the same
+//! number.
 //!
 //! The task that commits the node's changes asks here for each refused one. So does a daemon that repeats the
 //! uncommitted changes of an earlier one.

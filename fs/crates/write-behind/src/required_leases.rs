@@ -1,18 +1,20 @@
 //! Which leases a change needs, and whether it can wait in the queue.
 //!
-//! A node acknowledges a queued change before the cluster has seen it. That is safe only if `apply`, the
-//! function of the replicated state machine, later comes to the same result. So the node needs *leases*, the
-//! leader's promises that no other node changes something meanwhile. It needs an exclusive lease of each
-//! inode that the change modifies, and a shared lease of all else that `apply` checks. Only shared file locks
-//! are queued under a shared lease, because they cannot conflict with each other. Besides those of inodes,
-//! there are two kinds of leases:
+//! A node acknowledges a *queued* change from memory, before the cluster has seen it, and commits it later.
+//! The early answer is safe only if `apply`, the function of the replicated state machine, later comes to the
+//! same result. So the node needs *leases*, the leader's promises that no other node changes something
+//! meanwhile, and returns them only after the commit. It needs an exclusive lease of each inode that the
+//! change modifies, and a shared lease of all else that `apply` checks. Only shared file locks are queued
+//! under a shared lease, because they cannot conflict with each other. Besides those of inodes, there are two
+//! kinds of leases:
 //! - A *project* is a volume or a directory tree with a quota. All other files, the *plain* ones, together
 //!   count as one more. A queued change, unless it is a lock or an unlock, holds its project's shared lease.
 //!   Removing or restoring a project takes the exclusive one, and so makes all nodes commit their changes
 //!   there first.
 //! - Each directory has a *rename lease*, which keeps it under its parent. A move takes that of the moved
 //!   directory as an exclusive one, and those above its target as shared ones. So the moves of two nodes
-//!   never make a loop together.
+//!   never make a loop together. For a loop, one node would have to move a directory that lies above the
+//!   target of the other, and those two leases conflict.
 //!
 //! A change that the node cannot decide ahead of the log is *direct*: see [`Route`]. These are the operations
 //! on volumes that change directories, sharing bytes between files, `fallocate`, locks that concern a waiter
@@ -38,8 +40,8 @@ const QUEUED_EXTENTS_MAX: usize = 4096;
 const QUEUED_MOVE_DEPTH_MAX: usize = 64;
 
 /// With this many locks on a file, a further one needs the exclusive lease. Under shared leases, several
-/// nodes queue locks without seeing each other's. Together they must stay below the limit of a file's locks,
-/// so this is far below it.
+/// nodes queue locks without seeing each other's. Together they must stay below the 16,384 locks that `apply`
+/// allows on a file, so this is far below it.
 const SHARED_LOCKS_MAX: usize = 128;
 
 /// How a change reaches the cluster.

@@ -15,6 +15,9 @@
 //! waiting flushes first. Then it adds the files that are *due*: nobody waits for them, but they are old, or
 //! much is pending.
 //!
+//! No choice here can make an fsync return too early. A flush is answered only when all that it covers has
+//! committed, so a file that one plan leaves out only waits for a later plan.
+//!
 //! A batch that commits more than the files of an fsync also takes the smallest open files along, up to 64
 //! KiB, so that later changes do not survive this node's death without them. Two kinds of files are left out.
 //! Nobody finds a file without a name after that death. And an application that syncs and overwrites a file
@@ -24,7 +27,8 @@
 //! # Invariants
 //! - A plan is idle while a flush waits only if a batch or a store operation runs, whose end causes a new
 //!   plan.
-//! - No store operation begins while the result of an earlier one waits for a batch.
+//! - No store operation begins while the result of an earlier one waits for a batch. Stored bytes keep their
+//!   memory until that batch has committed.
 
 use std::collections::BTreeSet;
 
@@ -164,7 +168,9 @@ impl WriteBehindState {
         }
         self.add_due(&mut selection, &small, flush_bytes);
 
-        // A batch that carries only the files of fsyncs can serve the next calls of a series, too.
+        // A batch that carries only the files of fsyncs can serve the next calls of a *series*, too: an
+        // application syncs one file after the other, so the batch takes along those that it will probably
+        // sync next.
         if !selection.small.is_empty() && selection.small.is_subset(&selection.synced) {
             for ino in self.files_of_series(&selection.small, flush_bytes) {
                 selection.small.insert(ino);

@@ -13,10 +13,11 @@
 //! memory.
 //!
 //! # Invariants
-//! - A call uses a lease only before `valid_until`, and only after this node has applied the log up to the
-//!   index of the grant. So it sees all changes of earlier holders. The kernel's write-back of mapped pages
-//!   may also come after `valid_until`. That is safe, because the cluster takes no commit of a session whose
-//!   leases it has given away.
+//! - A call uses a lease only before `valid_until`, and only after this node has applied Raft's log up to the
+//!   index of the grant. So it sees all changes of earlier holders. Each confirmed keep-alive moves
+//!   `valid_until`, and the leader waits beyond it before it grants a lease of this node without a recall.
+//!   The kernel's write-back of mapped pages may also come after `valid_until`. That is safe, because the
+//!   cluster takes no commit of a session whose leases it has given away.
 //! - Each lease knows the number of the last change under it, and is not released before that has committed.
 //! - While a *direct* change, which the cluster decides, is under way, its inodes are *gated*: this node
 //!   makes no other change to them.
@@ -705,7 +706,8 @@ impl WriteBehindState {
         Files::These(files)
     }
 
-    /// Whether the memory limits allow the change. A single write always fits if nothing else is pending.
+    /// Whether the memory limits allow the change. A write of any size fits if nothing else is pending,
+    /// because no commit could make room for it.
     fn has_capacity(&self, requested: &RequestedChange<'_>) -> bool {
         let fits = |waiting, bytes_max| waiting == 0 || waiting + requested.payload.len() <= bytes_max;
         let sizes = self.pending.sizes();
@@ -804,7 +806,8 @@ impl WriteBehindState {
             self.pending.change().note_pages(*ino);
         }
 
-        // A new inode begins with an exclusive lease, because no other node can know it yet.
+        // A new inode begins with an exclusive lease, because no other node can know it yet: its number is
+        // reserved for this node, and its name is in a directory whose exclusive lease this node holds.
         if let (Op::Create { .. }, Reply::Inode(inode)) = (&proposal.op, &reply) {
             self.reserved_inodes.start += 1;
             self.leases.add_created(inode.ino, requested.now);
@@ -822,6 +825,9 @@ impl WriteBehindState {
     /// Continues the session of an earlier daemon: takes its leases over, and makes its uncommitted changes
     /// again. This node must have applied everything that the session has committed, up to the log index
     /// `applied`. Returns the number of the changes in the mount log that were uncommitted.
+    ///
+    /// The mount log has what each change has done, such as the offset that an append has got. So a write
+    /// whose bytes have committed in part can be made again.
     pub(super) fn continue_session(
         &mut self,
         session: SessionId,

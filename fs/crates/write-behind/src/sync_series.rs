@@ -5,13 +5,16 @@
 //! call on, the commit also takes other files with uncommitted bytes that applications have synced before.
 //! Their own fsyncs then find nothing to commit.
 //!
-//! The call still waits only for its own file. The others join its log entry if they fit, and never go to a
-//! chunk for its sake, because a chunk can wait many seconds for a silent or full node.
+//! The call still waits only for its own file. The others join its entry of Raft's log if they fit. They are
+//! never stored as a *chunk*, the form for larger data, for its sake, because a chunk can wait many seconds
+//! for a silent or full node.
 //!
-//! Committing bytes early is always correct, but can wear the devices: their application might have
-//! overwritten them before its next fsync. So the rule is narrow. The writer of a log never makes a series,
-//! because it writes before each call. And an fsync that arrives while another call waits for a commit (a
-//! *flush*) ends the series: it comes from a concurrent thread, not from one that goes through its files.
+//! Committing bytes early is always correct: an application must expect that its writes reach the device at
+//! any time, and each fsync still checks that its own file has committed. But it can wear the devices: their
+//! application might have overwritten them before its next fsync. So the rule is narrow. An application that
+//! appends to one file and syncs it never makes a series, because it writes before each call. And an fsync
+//! that arrives while another call waits for a commit (a *flush*) ends the series: it comes from a concurrent
+//! thread, not from one that goes through its files.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +49,8 @@ impl WriteBehindState {
         }
     }
 
-    /// The files that a series adds to a batch, which already carries `batch_bytes` of the files `taken`.
+    /// The files that a series adds to a batch, the changes that commit as one log entry. The batch already
+    /// carries `batch_bytes` of the files `taken`.
     pub(super) fn files_of_series(&self, taken: &BTreeSet<Ino>, batch_bytes: usize) -> Vec<Ino> {
         if self.sync_series.calls < SERIES_CALLS_MIN {
             return Vec::new();

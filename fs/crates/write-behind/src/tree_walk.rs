@@ -7,7 +7,8 @@
 //! above it, a [`TreeWalk`] goes on as `find` would.
 //!
 //! The table has a fixed size, and its positions may be overwritten or outdated. That is harmless, because
-//! the walk is only a guess at which leases will be needed.
+//! the walk is only a guess at which leases will be needed. Each call still checks that the node holds the
+//! leases that it really needs. The caller takes only a limited number of entries from a walk.
 
 use std::collections::VecDeque;
 

@@ -6,6 +6,9 @@
 //!
 //! The calls also produce the faults that a test has planned: no power, a full device, bad sectors, and a
 //! failing write or sync. As on Linux, the changes of a failed sync stay visible but never become durable.
+//!
+//! Each change is made under the disk's one lock, so a simulated power cut never finds half of one. The power
+//! cut itself then decides which unsynced writes it tears.
 
 use std::io;
 use std::path::{Component, Path};

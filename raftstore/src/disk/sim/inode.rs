@@ -3,7 +3,9 @@
 //! Each has a durable state, a current state that the running system sees, and a list of the unsynced changes
 //! between the two. A sync applies that list to the durable state. A power cut (`crashed`) applies a random
 //! part of it: a later change can survive without an earlier one, and a write can be torn into sectors. What
-//! was durable before is changed only by those surviving changes.
+//! was durable before is changed only by those surviving changes. So a test finds a missing sync, while code
+//! that syncs correctly never loses what it was promised. The model does not tear a sector, and does not harm
+//! bytes next to a write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,7 +77,7 @@ impl SimInode {
     }
 
     /// Applies the unsynced changes to the durable contents. Copying `current` would be wrong after
-    /// [`SimInode::lose_unsynced`].
+    /// [`SimInode::lose_unsynced`], because it would make the lost bytes durable.
     pub(super) fn sync(&mut self) {
         for change in self.unsynced.drain(..) {
             match change {

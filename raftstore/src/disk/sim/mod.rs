@@ -3,7 +3,8 @@
 //! Each file and directory has a durable state, the state that the running system sees, and a list of the
 //! unsynced changes between them (`inode.rs`). A sync makes those changes durable. A simulated power cut
 //! keeps a random part of them, chosen by a seed, so a failing test can be repeated. What was synced always
-//! survives.
+//! survives. A power cut tears writes only between sectors, and never harms bytes that nobody has written. A
+//! test that wants such damage adds it with [`SimDisk::corrupt`].
 //!
 //! This file has the state and the controls of a test: power cuts, failing calls, bad sectors and corruption.
 //! `calls.rs` implements the calls of the code under test.

@@ -1,7 +1,8 @@
 //! The contents of a file on the simulated disk of tests. Crash tests copy the whole disk for each power cut,
-//! so a copy must be cheap: the contents are pages that copies share until one of them writes.
+//! so a copy must be cheap: the contents are pages that copies share until one of them writes. Each change
+//! goes through `Arc::make_mut`, which first copies a shared page, so no copy sees the writes of another.
 //!
-//! A page of zeros need not exist. The bytes behind the file's end in its last page are always zeros, so a
+//! A page of zeros need not exist. The bytes after the file's end in its last page are always zeros, so a
 //! file that grows again never shows old data.
 
 use std::collections::BTreeMap;
@@ -64,7 +65,7 @@ impl SimContents {
     /// Truncates, or extends with zeros.
     pub(super) fn set_len(&mut self, len: u64) {
         if len < self.len {
-            // Drop the pages that lie wholly behind the new end, and clear the rest of the last one.
+            // Drop the pages that lie wholly after the new end, and clear the rest of the last one.
             let (page, at) = locate(len);
             self.pages.split_off(&(page + u64::from(at > 0)));
             if let Some(bytes) = self.pages.get_mut(&page) {

@@ -4,7 +4,8 @@
 //! call on this mount: a *replay*. `fuse` recognises that process, and passes its requests here. The metadata
 //! already shows the state after the change, so the lookups get *invented* answers: a name that the call
 //! removes still exists, and one that it adds is missing. The inode under such a name is mostly a *phantom*,
-//! which exists only in these answers. The [`ReplayStage`] says which call is in progress.
+//! which exists only in these answers. The [`ReplayStage`] says which call is in progress. The *announcer*,
+//! the thread that makes the events, sets it, and runs one replay at a time.
 //!
 //! **Invariants.**
 //!
@@ -251,7 +252,8 @@ impl Vfs {
         Ok(self.for_kernel(inode).await)
     }
 
-    /// Confirms a setattr without a change. Other answers about the file wait until the call has ended.
+    /// Confirms a setattr without a change. Other answers about the file wait until the call has ended: the
+    /// announcer then clears `ReplayState::sized`, also if the call has failed.
     pub async fn replay_setattr(&self, ino: Ino) -> Result<Inode, FsError> {
         let inode = self.replay_getattr(ino).await?;
         self.replay.sized.send_replace(Some(ino));
@@ -260,8 +262,9 @@ impl Vfs {
         Ok(self.backend.reader().inode(ino)?.unwrap_or(inode))
     }
 
-    /// Confirms a change of names, and returns its inode. Fails if the kernel would act on a name from its
-    /// cache.
+    /// Confirms a change of names, and returns its inode. Fails if one of the names has got no invented
+    /// answer. The kernel has then taken that name from its cache, and after a success it would remove or
+    /// move the real inode there.
     pub fn replay_name_change(&self) -> Result<Ino, FsError> {
         let stage = self.replay.stage.lock();
         let is_invented =

@@ -2,12 +2,15 @@
 //! for watches. The kernel does not tell a filesystem about them, and a search costs processor time.
 //!
 //! A new watch needs a path, so searches are needed only for some seconds after an application has resolved
-//! one on this mount. While there are watches, a rare search also finds those that have ended.
+//! one on this mount. While there are watches, a rare search also finds those that have ended. The search
+//! that matters begins after those seconds, because an earlier one can miss a watch that is still being
+//! added. So searches stay due until one has begun that late. The limits below only postpone it.
 //!
-//! Each search adds a *debt* of a thousand times its cost, which passing time pays off. A *routine* search
-//! waits while the debt exceeds a credit, so these take about 0.1 % of a core. But the debt delays a search
-//! by 5 seconds at most, so searches that cost more than 5 ms take more. An *urgent* search, for which a
-//! known watcher waits, ignores the debt and may take 5 %. No search exceeds that share.
+//! Each search adds a *debt* of a thousand times its cost, which passing time pays off. A search is also
+//! called a *scan*. A *routine* search waits while the debt exceeds a credit, so these take about 0.1 % of a
+//! core. But the debt delays a search by 5 seconds at most, so searches that cost more than 5 ms take more.
+//! An *urgent* search, for which a known watcher waits, ignores the debt and may take 5 %. No search exceeds
+//! that share.
 
 use std::time::Duration;
 
@@ -72,6 +75,8 @@ impl ScanSchedule {
         self.allows_urgent_scan(now) && now.since(self.scanned_at) >= pause
     }
 
+    /// Notes a search that has taken `cost` of processor time. `now` must be from before the search began, or
+    /// a watch that was added during the search could count as known.
     pub(super) fn scanned(&mut self, now: Moment, cost: Duration) {
         let debt = self.debt.saturating_sub(now.since(self.scanned_at)) + cost * ROUTINE_PARTS;
         self.debt = debt.min(CREDIT_TIME + ROUTINE_PAUSE_MAX);

@@ -1,12 +1,17 @@
 //! Asks other nodes about their writes, for the inotify watchers on this node. The *announcer*, the thread
 //! that makes their events, calls it.
 //!
-//! The Raft log is not enough for two reasons. It gets a change only after some seconds, when its writer
-//! commits. So while this node has watches, a task *polls* each other node for its uncommitted inodes, and
-//! the announcer *recalls* the watched ones: it asks for their leases, which the writer's node returns only
-//! after a commit. And the log has no closes. So before IN_CLOSE_WRITE, the announcer asks the writer's node
-//! whether the file is *unfinished*: still open for writing, or uncommitted. If that node does not answer,
-//! the file counts as unfinished until it does, or until its *session*, its connection to the cluster, ends.
+//! The announcer learns of changes from Raft's log, which is not enough for two reasons. First, a node keeps
+//! its changes in memory under a *lease*, the leader's permission to use an inode, and commits them only
+//! after some seconds. So while this node has watches, a task *polls* each other node for its uncommitted
+//! inodes, and the announcer *recalls* the watched ones: it asks for their leases, which the writer's node
+//! returns only after a commit.
+//!
+//! Second, the log has no closes. So before IN_CLOSE_WRITE, the announcer asks the writer's node whether the
+//! file is *unfinished*: still open for writing, or uncommitted. If that node does not answer, the file
+//! counts as unfinished until it does, or until its *session*, its connection to the cluster, ends. An answer
+//! that the file is finished returns only after this node has applied the changes of that file. So a watcher
+//! that reads the file at the event finds all its bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -83,7 +88,9 @@ impl WriterQuestions {
         self.polls.clear();
     }
 
-    /// Makes other nodes commit their changes of these inodes, as a stat would. Does not wait.
+    /// Makes other nodes commit their changes of these inodes, as a stat would. Does not wait, and does
+    /// nothing while the last recall still runs. That only delays events: the polls report an inode again for
+    /// as long as it is uncommitted, and its writer commits it by itself in the end.
     pub(super) fn recall(&mut self, inodes: Vec<Ino>) {
         if !inodes.is_empty() && self.recall.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
             let vfs = Arc::clone(&self.vfs);
@@ -127,6 +134,7 @@ async fn poll_node(writers: Arc<dyn RemoteWriters>, node: NodeId, changes: Arc<R
     loop {
         match writers.uncommitted(node).await {
             Some(inodes) => changes.wake_with(|queue| {
+                // A dropped answer loses no event, because each change still arrives through the log.
                 if queue.uncommitted.len() <= QUESTION_INODES_MAX {
                     queue.uncommitted.extend(inodes);
                 }

@@ -49,7 +49,8 @@ impl DirtyFile {
         let counts = [self.batched, self.queued, self.parts.len()];
         require(counts.is_sorted(), STAGES, (ino, counts))?;
 
-        // The parts behind one that is being stored wait for it, in any state.
+        // The parts after one that is being stored wait for it. They may be stored already, or not, so their
+        // route is not checked.
         for (position, part) in self.parts.iter().enumerate() {
             let has_route = position > self.queued || part.is_storing() == (position == self.queued);
             let has_mark = part.is_batched == (position < self.batched);
@@ -58,8 +59,9 @@ impl DirtyFile {
         Ok(())
     }
 
-    /// A part is *closed* if a close, a rename or a link of the file has followed its writes. Such a call
-    /// covers all earlier bytes, so the closed parts come first.
+    /// The node numbers its changes, so the numbers must rise from each part to the next, and to the active
+    /// layer. A part is *closed* if a close, a rename or a link of the file has followed its writes. Such a
+    /// call covers all earlier bytes, so the closed parts come first.
     fn check_ages(&self, ino: Ino) -> Result<(), BrokenInvariant> {
         let newest = self.is_active().then_some(self.first.number);
         let numbers = self.parts.iter().map(|part| part.first.number).chain(newest);

@@ -2,7 +2,7 @@
 //!
 //! A node acknowledges changes from memory, and commits them later through one queue, in its order. A *batch*
 //! is the front of the queue, and usually becomes one log entry. An entry that is not ready would hold up all
-//! entries behind it. So the bytes of a file enter the queue only when a batch can commit them at once. They
+//! entries after it. So the bytes of a file enter the queue only when a batch can commit them at once. They
 //! then form a *part* of the file, which also carries its size, times and mode. There are two ways:
 //! - [`Pending::queue_bytes_of`]: the log entry will carry the bytes, so they enter at once.
 //! - [`Pending::store_files`]: a *store operation* first writes them as chunks, to which the log entry will
@@ -11,8 +11,10 @@
 //! # Invariants
 //! - No entry of the queue waits for anything but earlier entries.
 //! - The parts of one file enter in the order of their writes, also if their store operations end in another
-//!   order.
-//! - There is one batch at a time. Its entries stay in the queue until it has committed.
+//!   order. Otherwise older bytes would replace newer ones. `DirtyFile::queue_ready_parts` ensures this: it
+//!   stops at the first part that is still being stored.
+//! - There is one batch at a time. Its entries stay in the queue until it has committed, so an fsync that
+//!   arrives meanwhile still finds them, and waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -150,8 +152,8 @@ impl Pending {
             return None;
         }
 
-        // For each file, note how far the batch commits its writes: up to its oldest change that stays
-        // behind, or else all changes so far. The bound is exclusive.
+        // For each file, note how far the batch commits its writes: up to its oldest change that is not in
+        // the batch, or else all changes so far. The bound is exclusive.
         let upto = self.newest_before(self.batched);
         let mut files = BTreeMap::new();
         entries.retain(|entry| {
@@ -235,7 +237,8 @@ impl Pending {
 
     /// A store operation has ended, so its parts can enter the queue. `stored` has the chunks of the job's
     /// files, in their order. It is empty if the devices have refused them, and the log then carries the
-    /// bytes.
+    /// bytes. A part that [`Pending::queue_bytes_of`] has sent to the log meanwhile ignores the result, so it
+    /// does not enter twice.
     pub(crate) fn end_store(&mut self, job: &StoreJob, stored: Vec<StoredBytes>) -> Result<(), KvError> {
         let mut stored = stored.into_iter();
         for (ino, _) in &job.files {

@@ -42,7 +42,9 @@ impl Invariants for Pending {
 }
 
 impl Pending {
-    /// `committed` lies below the first entry, and the newest number not below the last one.
+    /// The numbers rise from `committed` through the queue's entries, up to at most the newest number. An
+    /// fsync relies on that: it looks only at the first entry to tell whether the queue has committed up to
+    /// its own number.
     fn check_order(&self) -> Result<(), BrokenInvariant> {
         let mut last = self.committed;
         for queued in &self.queue {
@@ -53,7 +55,8 @@ impl Pending {
     }
 
     /// A file's bytes enter the queue in *parts*, each with one entry. The queue and the file must agree on
-    /// how many are queued, and how many of those are in the batch that is being committed.
+    /// how many are queued, and how many of those are in the batch that is being committed. An entry names
+    /// only its file, so with other counts a batch would take the wrong part.
     fn check_entries(&self) -> Result<(), BrokenInvariant> {
         require(self.batched <= self.queue.len(), ENTRIES, self.batched)?;
 
@@ -116,7 +119,7 @@ impl Pending {
     }
 
     /// The overlay must have the *record* of each dirty file, which is the row of its inode, and must keep no
-    /// committed change.
+    /// committed change. The rows of such a change would hide what other nodes change later.
     fn check_overlay(&self) -> Result<(), BrokenInvariant> {
         // Without the record, the file would show its committed size beside its new bytes.
         let unshown = self.dirty.keys().find(|ino| !self.overlay.has_record(**ino));

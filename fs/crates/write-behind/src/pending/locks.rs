@@ -6,6 +6,10 @@
 //! the file before. When the lock owner is back at the same locks, its changes since then have no effect
 //! together, and leave the queue. `Pending::apply` checks this after each change.
 //!
+//! No other node can have missed a cancelled lock. The node decides locks under the file's *lease*, the
+//! leader's permission to use it, and commits its queue before it returns that lease. Another node can take a
+//! conflicting lock only after that.
+//!
 //! The queue must still commit without a conflict. So two kinds of changes stay:
 //! - those that are in a batch, and so are being committed already;
 //! - a release that another lock owner has used to take a conflicting lock.
@@ -83,9 +87,8 @@ impl Pending {
         }
 
         if undone > 0 {
-            // The positions fall, so no removal shifts a later one.
-            // The mount log must learn of the removal, or a daemon that follows after a crash would repeat
-            // these changes.
+            // The positions fall, so no removal shifts a later one. The *mount log*, from which the next
+            // daemon repeats uncommitted changes after a crash, must learn of the removal, too.
             let removed = positions[..undone]
                 .iter()
                 .filter_map(|position| self.queue.remove(*position));

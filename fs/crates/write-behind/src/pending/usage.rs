@@ -1,14 +1,17 @@
 //! Counts how much the pending changes can add to each project, for its quota.
 //!
 //! A *project* is a directory tree whose *usage* (inodes and bytes) is counted and can be limited. The
-//! committed usage lacks what this node has acknowledged and not committed yet. An acknowledged change must
-//! never be refused later, so `quota.rs` checks each new change against the committed usage plus this count.
+//! committed usage lacks the *pending* changes, which this node has acknowledged and not committed yet. An
+//! acknowledged change must never be refused later, so `quota.rs` checks each new change against the
+//! committed usage plus this count.
 //!
 //! The count is an upper bound: a removal frees nothing here, and a replaced value counts in full. That errs
 //! on the safe side. If a change fails only because of this count, the node commits and checks again.
 //!
 //! `Pending` calls [`effect_of`] once for each change, stores the result with the change in the queue, and
-//! subtracts the same value when the change has committed.
+//! subtracts the same value when the change has committed. By then, this node has applied the change, so the
+//! committed usage has it. In between, the change counts twice, but it is never missing from both. The
+//! pending changes of other nodes are not counted, so several nodes together can pass a limit by that much.
 
 use raftstore::kv::KvError;
 use raftstore::meta::{
