@@ -218,9 +218,37 @@ impl Vfs {
         let marks = self.backend.reader().file_locks(own.ino)?;
         let session = self.backend.session();
         let other = marks.iter().map(|mark| mark.owner).find(|owner| {
-            owner.session != session
+            // The directory of an exclusive volume also has its holder's lock, which is of another kind.
+            owner.kind == LockKind::Flock
+                && owner.session != session
                 && (own.exclusive || DirectoryLock::of_mark(own.ino, owner.token).exclusive)
         });
         Ok(other.and_then(|owner| self.node_name_of(owner)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftstore::meta::ROOT_INO;
+
+    use super::*;
+    use crate::PosixLimits;
+    use crate::testing::LocalCluster;
+
+    #[tokio::test]
+    async fn the_lock_of_an_exclusive_volume_is_no_mark() {
+        let cluster = LocalCluster::new(1 << 30).unwrap();
+        let one = cluster.vfs(PosixLimits::default()).unwrap();
+        let other = cluster.vfs(PosixLimits::default()).unwrap();
+        let lock = DirectoryLock {
+            ino: ROOT_INO,
+            exclusive: true,
+        };
+
+        other.lock_volume(ROOT_INO).await.unwrap();
+        assert_eq!(one.conflicting_node(lock).unwrap(), None);
+
+        other.lock(lock.mark(), false).await.unwrap();
+        assert!(one.conflicting_node(lock).unwrap().is_some());
     }
 }
