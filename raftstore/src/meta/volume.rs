@@ -461,7 +461,7 @@ pub enum VolumeOp {
     },
     /// Applies all operations or none, in one log entry. The snapshots must come first. Answers
     /// [`super::Reply::Done`]. This operation and the following ones need feature level 15.
-    Together(Vec<VolumeOp>),
+    Together(#[serde(deserialize_with = "super::batch_items::deserialize_together")] Vec<VolumeOp>),
     /// Gives a complete copy the name `entry` in the plain directory `parent`. If a directory has that name,
     /// it must be a project: the copy replaces it, and gets its limits. Answers [`super::Reply::Done`].
     RestoreDirectory {

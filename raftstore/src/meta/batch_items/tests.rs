@@ -2,7 +2,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::meta::testing::LocalMeta;
-use crate::meta::{AttrChange, MetaError, ROOT_INO, Reply};
+use crate::meta::{AttrChange, MetaError, ROOT_INO, Reply, VolumeOp};
 
 fn batch(ops: impl IntoIterator<Item = Op>) -> Op {
     let time = Default::default();
@@ -14,6 +14,17 @@ fn touch() -> Op {
     Op::SetAttr {
         ino: ROOT_INO,
         change: AttrChange::default(),
+    }
+}
+
+fn together(ops: impl IntoIterator<Item = VolumeOp>) -> VolumeOp {
+    VolumeOp::Together(ops.into_iter().collect())
+}
+
+fn snapshot() -> VolumeOp {
+    VolumeOp::Snapshot {
+        volume: "volume".into(),
+        name: "snapshot".into(),
     }
 }
 
@@ -63,4 +74,46 @@ fn skipped_items_do_not_change_the_answer() {
 fn the_largest_valid_batch_is_unchanged() {
     let op = batch(vec![touch(); BATCH_ITEMS_MAX]);
     assert!(postcard::from_bytes::<Op>(&encode(&op)).unwrap() == op);
+}
+
+#[test]
+fn combined_volume_operations_of_any_depth_decode() {
+    // Each level has two operations: the next level, and a snapshot.
+    let shallow = Op::Volume(together([together([]), snapshot()]));
+    let encoded = encode(&shallow);
+    let start = &encoded[..1];
+    let before = &encoded[1..3];
+    let innermost = &encoded[3..5];
+    let after = &encoded[5..];
+
+    for depth in [100_000, 2, 1] {
+        let bytes = [
+            start.to_vec(),
+            before.repeat(depth),
+            innermost.to_vec(),
+            after.repeat(depth),
+        ]
+        .concat();
+
+        let (op, rest) = postcard::take_from_bytes::<Op>(&bytes).unwrap();
+        assert!(rest.is_empty() && op == shallow, "depth {depth}");
+        assert!(postcard::from_bytes::<Op>(&bytes[..bytes.len() - 1]).is_err());
+    }
+}
+
+#[test]
+fn skipped_volume_operations_do_not_change_the_answer() {
+    let inner = together([snapshot(), together([snapshot()])]);
+    let op = Op::Volume(together([snapshot(), inner]));
+
+    let decoded: Op = postcard::from_bytes(&encode(&op)).unwrap();
+    assert_eq!(answer(decoded), answer(op));
+}
+
+#[test]
+fn combined_volume_operations_without_nesting_are_unchanged() {
+    let combined = Op::Volume(together([snapshot(), VolumeOp::DropCopy { copy: 7 }]));
+    for op in [combined.clone(), batch([combined, touch()])] {
+        assert_eq!(postcard::from_bytes::<Op>(&encode(&op)).unwrap(), op);
+    }
 }
