@@ -283,16 +283,20 @@ impl Reconciler {
             let last = self.leadership.liveness().last_keep_alive(node.id);
             let listen = last.map(|last| last.listen).filter(|listen| !listen.is_empty());
             if let Some(listen) = listen.filter(|listen| *listen != node.listen) {
+                // The op replaces the whole record, and a command may have changed `leaving` while this round
+                // has waited. `apply` cannot compare, so a change that is not applied yet can still get lost.
+                let nodes_now = self.meta.reader().nodes()?;
+                let Some(current) = nodes_now.into_iter().find(|current| current.id == node.id) else {
+                    continue;
+                };
+
                 tracing::info!(
                     node = node.id,
                     from = node.listen,
                     to = listen,
                     "a node has a new address"
                 );
-                let change = NodeInfo {
-                    listen,
-                    ..node.clone()
-                };
+                let change = NodeInfo { listen, ..current };
                 self.leadership.propose_system(Op::UpdateNode(change)).await?;
             }
         }
