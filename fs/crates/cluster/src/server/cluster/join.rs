@@ -52,14 +52,17 @@ impl ClusterService {
         }
     }
 
-    /// Commits `op`, which registers a node named `name`, and removes the node that has this name now.
-    async fn add_node(&self, name: &str, op: Op) -> Result<NodeInfo, WireError> {
+    /// Prepares the removal of the node that has the name `name` now, if there is one.
+    async fn ban_replaced(&self, name: &str) -> Result<RenewalBan, WireError> {
         // The removal gives the old node's leases to others at once. So the leader first stops their renewal
         // (a *ban*), and waits until they are invalid.
         let replaced = self.nodes()?.into_iter().filter(|node| node.name == name);
         let replaced = replaced.map(|node| node.id).collect();
-        let ban = RenewalBan::impose(&self.leadership, &self.meta, replaced).await?;
+        RenewalBan::impose(&self.leadership, &self.meta, replaced).await
+    }
 
+    /// Commits `op`, which registers a node, and removes the banned node that has its name now.
+    async fn add_node(&self, ban: RenewalBan, op: Op) -> Result<NodeInfo, WireError> {
         // Otherwise the new node would seem to have been silent since this leader's election.
         self.leadership.liveness().note_join();
         match ban.propose(op).await? {
@@ -109,6 +112,19 @@ impl ClusterService {
         Ok(self.nodes()?.into_iter().find(|node| node.id == join.node))
     }
 
+    /// Refuses a machine whose binary could not apply the cluster's log.
+    fn check_feature_level(&self, request: &JoinRequest) -> Result<(), WireError> {
+        let level = self.meta.reader().feature_level()?;
+        if request.feature_level < level {
+            return Err(WireError::Refused(format!(
+                "the cluster uses feature level {level}, and the new node's program supports {} at most: install the bramble \
+                 version that the other nodes run",
+                request.feature_level
+            )));
+        }
+        Ok(())
+    }
+
     /// Checks the request, uses its token up, and registers the node.
     async fn register(&self, request: &JoinRequest) -> Result<NodeInfo, WireError> {
         let nodes = self.catch_up().await?;
@@ -126,14 +142,7 @@ impl ClusterService {
         }
         crate::minimum_level::check(&self.meta.reader(), None)
             .map_err(|why| WireError::NotNow(why.to_string()))?;
-        let level = self.meta.reader().feature_level()?;
-        if request.feature_level < level {
-            return Err(WireError::Refused(format!(
-                "the cluster uses feature level {level}, and the new node's program supports {} at most: install the bramble \
-                 version that the other nodes run",
-                request.feature_level
-            )));
-        }
+        self.check_feature_level(request)?;
 
         // The data must fit.
         let keeps_data = self.decide_keeps_data(&request.name, request.keeps_data)?;
@@ -173,9 +182,10 @@ impl ClusterService {
         }
 
         // The checks above can take seconds, so they run without the lock. Another command may have
-        // overtaken this one meanwhile.
+        // overtaken this one meanwhile, or the leader may have raised the feature level.
         let nodes_now = self.catch_up().await?;
         self.check_token(&token)?;
+        self.check_feature_level(request)?;
         if let Some(other) = overtaking_node(request, &nodes, &nodes_now) {
             return Err(WireError::NotNow(format!(
                 "a node named {} has just joined at {}",
@@ -195,7 +205,11 @@ impl ClusterService {
         self.record_keeps_data(&request.name, keeps_data).await?;
         // A former store with this name must not be able to rejoin in place of the new machine.
         self.rejoins().set(&request.name, None).await?;
-        self.add_node(&request.name, op).await
+
+        let ban = self.ban_replaced(&request.name).await?;
+        // The ban can take seconds too, and the lock does not keep the feature level from rising.
+        self.check_feature_level(request)?;
+        self.add_node(ban, op).await
     }
 
     /// The first step of a join. Returns all that the machine needs for its store. That includes the key of
@@ -327,9 +341,10 @@ impl ClusterService {
 
         // Recorded first, so that the caller can repeat its request if the answer is lost.
         self.rejoins().set(&old.name, Some(request.node_id)).await?;
+        let ban = self.ban_replaced(&request.name).await?;
         let node = self
             .add_node(
-                &request.name,
+                ban,
                 Op::AddNode {
                     name: old.name,
                     listen: old.listen,
