@@ -67,12 +67,14 @@ impl Directory {
     /// # Errors
     /// If the engine fails.
     pub fn update(&self, reader: &Reader) -> Result<bool, raftstore::kv::KvError> {
+        // A join can be applied between these two reads. In the other order, its id would be assigned but
+        // have no member, so the new node would count as removed.
+        let assigned_below = reader.next_node_id()?;
         let nodes = reader.nodes()?;
         if nodes.is_empty() {
             return Ok(false);
         }
 
-        let assigned_below = reader.next_node_id()?;
         let members: BTreeMap<_, _> = nodes
             .into_iter()
             .map(|node| {
@@ -153,5 +155,51 @@ impl Directory {
         }
 
         node < known.assigned_below && !known.members.contains_key(&node) && !known.in_raft.contains(&node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use bytes::Bytes;
+    use raftstore::kv::{KeyRange, KvError, Read, Scan};
+    use raftstore::meta::NodeInfo;
+
+    use super::*;
+
+    /// A state in which a node joins after each read. It has only the next id, and the nodes below that.
+    struct JoiningNodes(AtomicU64);
+
+    impl Read for JoiningNodes {
+        fn get(&self, _key: &[u8]) -> Result<Option<Bytes>, KvError> {
+            let next_id = self.0.fetch_add(1, Ordering::Relaxed);
+            Ok(Some(stored(&next_id)))
+        }
+
+        fn scan(&self, _range: KeyRange, _reverse: bool) -> Scan<'_> {
+            let next_id = self.0.fetch_add(1, Ordering::Relaxed);
+            let nodes = (1..next_id).map(|id| NodeInfo {
+                id,
+                name: format!("node{id}"),
+                listen: format!("192.0.2.{id}:7400"),
+                leaving: false,
+            });
+            Box::new(nodes.map(|node| Ok((Bytes::new(), stored(&node)))))
+        }
+    }
+
+    fn stored(value: &impl serde::Serialize) -> Bytes {
+        let version = 1_u8;
+        postcard::to_vec(&(version, value)).unwrap().into()
+    }
+
+    #[test]
+    fn a_node_that_joins_during_an_update_does_not_count_as_removed() {
+        let reader = Reader::new(Arc::new(JoiningNodes(AtomicU64::new(2))));
+        let directory = Directory::default();
+
+        assert!(directory.update(&reader).unwrap());
+        assert!(!directory.was_removed(2));
     }
 }
