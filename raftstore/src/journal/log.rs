@@ -4,9 +4,10 @@
 //!
 //! It also decides which *segments*, the journal's files, are still needed. A segment is overwritten again
 //! and again, and gets a new, higher number each time, its *generation*. [`Log`] counts the entries that it
-//! keeps in each generation. No segment before the oldest generation with an entry is needed. A crash can
-//! undo what this log shows, so the journal reuses such a segment only after its writer has also made that
-//! fact durable.
+//! keeps in each generation. No segment before the oldest generation with an entry is needed. But a crash can
+//! undo a purge or a truncation that this log already shows, and recovery would then need the segment again.
+//! So the journal's writer thread records the oldest needed generation with each write, and an older segment
+//! is reused only after that write is synced.
 //!
 //! An entry has a *body*, the serialised change, and can carry *payload*, the data of small writes. The
 //! users' files refer to that data by the entry's index, and may still do so when Raft *purges* the entry,
@@ -74,17 +75,18 @@ impl EntryInfo {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Log {
     bounds: Bounds,
-    /// The entries that end at `bounds.next`. During recovery, the first ones of the log may be missing,
-    /// because their segment was reused. The replay must then reach a purge that covers them, which
-    /// [`Log::first_missing`] checks at its end.
+    /// The entries from the index `bounds.first` up to, but without, `bounds.next`. During recovery, the
+    /// oldest of them may be missing, because their segment was reused. That is right only if they were
+    /// purged, and the replay then meets that purge later. [`Log::first_missing`] checks at the end that none
+    /// is missing any more.
     entries: VecDeque<EntryInfo>,
     /// Purged entries whose payload is kept, by ascending index.
     retained: VecDeque<(u64, EntryInfo)>,
     /// This log's entries below this index are committed. One committed entry with the term that it has here
     /// proves that for all entries before it, by Raft's log matching property.
     committed_end: u64,
-    /// Payload below this index is not needed. It is not stored, and is 0 after a start. That is safe,
-    /// because a lower value only retains more.
+    /// Payload below this index is not needed. The journal does not store this index, so it is 0 after a
+    /// start. That is safe, because a lower value only retains more.
     low_watermark: u64,
     /// The entries in `entries` and `retained` that each generation contains.
     generations: BTreeMap<u64, GenerationEntries>,
@@ -148,8 +150,9 @@ impl Log {
         let before = self.bounds.next;
         self.bounds.truncate_after(last);
 
-        // If the truncation has emptied a log that was never purged, the bounds are no longer *anchored*:
-        // they have been reset to 0, so that the next entry may have any index. All entries go then.
+        // The bounds are *anchored* while the index of the next entry is fixed. If the truncation has emptied
+        // a log that was never purged, they are reset to 0 and lose that anchor, so that the next entry may
+        // have any index. All entries go then.
         let dropped = if self.bounds.anchored {
             before - self.bounds.next
         } else {
@@ -295,7 +298,7 @@ impl Log {
         self.generations.values().next().map(|counts| counts.last_index)
     }
 
-    /// Decoded size of the entries on the device, and of the payloads that are kept.
+    /// Decoded size of the bodies and payloads of all entries on the device, the retained ones included.
     pub(super) fn decoded_bytes(&self) -> u64 {
         self.generations.values().map(|counts| counts.decoded_bytes).sum()
     }

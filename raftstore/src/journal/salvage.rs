@@ -1,5 +1,5 @@
 //! Reads what is still intact in a damaged journal (the write-ahead log), for the offline recovery of files
-//! from a store. A running node never uses this.
+//! from a *store*, the directory in which a node keeps everything. A running node never uses this.
 //!
 //! Normal recovery refuses a journal with a gap. This module instead tries every block of every *segment* (a
 //! file of the journal), and keeps each Raft entry of a *frame* (a group of records that was written at once)
@@ -8,8 +8,9 @@
 //! the number of the present use, which is in the file's header.
 //!
 //! It ignores the records with which Raft removes entries (truncations and purges), and does not know what
-//! was committed. Frames are numbered across all files. If an index occurs twice, the entry that was written
-//! later counts, because Raft has replaced the earlier one with it.
+//! was committed. If an index occurs twice, the entry that was written later counts, because Raft has
+//! replaced the earlier one with it. The frames' numbers show which one that is, because they rise across all
+//! segments.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -58,7 +59,8 @@ impl Salvage {
         Ok(salvage)
     }
 
-    /// Adds the entries of the segment file with the number `slot`.
+    /// Adds the entries of one segment. `slot` is the number in its file name, which stays when the file is
+    /// reused.
     fn read_segment(
         &mut self,
         disk: &dyn Disk,
@@ -84,7 +86,8 @@ impl Salvage {
 
         let mut offset = FRAMES_OFFSET;
         while offset + BLOCK_BYTES <= segment.capacity_bytes {
-            // If there is no intact frame here, one may start at the next block.
+            // If there is no intact frame here, or the device cannot read it, one may still start at the next
+            // block.
             offset += match scan::frame_at(&segment, offset) {
                 Ok(Some(frame)) => {
                     self.add_entries(&segment, offset, &frame);

@@ -13,10 +13,10 @@
 //!   last handle, or at the next start. If `CURRENT` is damaged, the start removes no generation.
 //! - Each engine has a row with its generation's number. So an engine that has lost its files, and would open
 //!   as an empty one, is recognised as damaged.
-//! - Damage that is found while the node runs leaves a marker file `damaged-N`. So the next start has the
-//!   state replaced, and does not run into the same damage again. There are two exceptions: another version
-//!   of the binary ignores the marker, and a node that gets no other state may go on if it can read all rows
-//!   (`reopen_readable`).
+//! - Damage that is found while the node runs leaves a marker file `damaged-N`. So the next start fetches
+//!   another node's state as a Raft snapshot, and does not run into the same damage again. There are two
+//!   exceptions: another version of the binary ignores the marker, and a node to which no other one sends its
+//!   state may go on if it can read all rows (`reopen_readable`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -198,7 +198,9 @@ impl StoreDir {
         Ok(generation)
     }
 
-    /// Opens the engine of generation `number`, or creates it if its directory is empty.
+    /// Opens the engine of generation `number`, or creates it if its directory is empty. This is the lowest
+    /// layer, which checks nothing. `open_generation` adds the check of the row, and `reopen` that of the
+    /// marker.
     fn generation(
         self: &Arc<Self>,
         kind: EngineKind,
@@ -270,6 +272,8 @@ impl StoreDir {
     }
 
     /// Opens the generation that `CURRENT` names, and checks that its engine has the row with that number.
+    /// This exposes an empty engine or one of another generation, but not one of another store with the same
+    /// number.
     fn open_generation(self: &Arc<Self>, current: &CurrentFile) -> Result<Arc<Generation>, KvError> {
         let generation = self.generation(current.kind, current.generation, GenerationRole::Current)?;
         let number = generation.engine()?.get(GENERATION_KEY)?;
@@ -467,7 +471,9 @@ impl StoreLocation {
     /// for the next generation, above all that it has seen.
     ///
     /// `current` is `None` in two cases. If there is no file `CURRENT`, no generation counts, and all are
-    /// removed. If that file is damaged, all stay, because they may help with an investigation.
+    /// removed. A crash leaves that state only before the first switch, because each later one replaces the
+    /// file by a rename. This module cannot tell it from a `CURRENT` that was lost, and opens an empty store
+    /// then, too. If that file is damaged, all stay, because they may help with an investigation.
     fn clean(&self, current: Option<&CurrentFile>) -> Result<u64, KvError> {
         let root = &self.options.root;
         let names = self.disk.list(root).map_err(|error| self.error("read", &error))?;

@@ -2,8 +2,9 @@
 //! those of the journal and the chunks, to report the device's wear.
 //!
 //! The libraries do not count their writes, so there are two ways. sled and the memory engine count the keys
-//! and values of each batch. The LSM tree writes only during flushes and merges, so it asks the kernel how
-//! much its thread has written meanwhile.
+//! and values of each batch. The LSM tree (the engine `Fjall`) writes only during flushes and compactions, so
+//! it asks the kernel how much its thread has written meanwhile. The memory engine serves simulations and
+//! tests, in which it can save its rows to a file.
 
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,8 @@ pub(super) fn count(batch: &Batch) {
     COUNTED_BYTES.fetch_add(u64::try_from(total).unwrap_or(u64::MAX), Ordering::Relaxed);
 }
 
-/// Counts the bytes that this thread writes to files during `work`.
+/// Counts the bytes that this thread writes to files during `work`. Writes that `work` leaves to another
+/// thread are missed.
 pub(super) fn count_during<T>(work: impl FnOnce() -> T) -> T {
     let before = thread_written_bytes();
     let done = work();
@@ -38,9 +40,9 @@ fn thread_written_bytes() -> u64 {
     written.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Bytes that the engines of this process have written since it started: batches to their own logs, and files
-/// from flushes and merges. This is an estimate. It does not include the overhead of the logs, and the kernel
-/// may not have written all of it to the device.
+/// Bytes that the engines of this process have written since it started: the batches of sled and of the
+/// memory engine, and the files of the LSM tree. This is an estimate. It does not include what an engine adds
+/// to a batch, and the kernel may not have written all of it to the device.
 #[must_use]
 pub fn written_bytes() -> u64 {
     COUNTED_BYTES.load(Ordering::Relaxed)

@@ -17,7 +17,12 @@
 //! may have met such a race, the node answers ESTALE, and the kernel repeats the whole call once. If the race
 //! recurs in that second attempt, another ESTALE would reach the application. So the node then answers that
 //! the target does not exist. That makes the kernel send the rename, which is decided on the true names.
-//! `path_walks.rs` follows these attempts for each thread.
+//! `path_walks.rs` follows these attempts for each thread. It keeps the thread's previous lookup, and whether
+//! the call is in its second attempt. A needless ESTALE in a first attempt costs only the repetition.
+//!
+//! **inotify.** The kernel reports only changes that it has made itself. So a process of this node *replays*
+//! the changes of other nodes as calls on the mount, which makes the kernel send the events. `self.replay`
+//! keeps the answers to applications in step with those calls.
 
 use std::time::Duration;
 
@@ -32,6 +37,8 @@ use super::watches::parked_directory;
 use super::{DirEntry, FsError, Vfs};
 
 /// For this time after a lookup was answered with ESTALE, the kernel may cache no answer about a directory.
+/// So the second attempt of the rename has to ask for the directory's attributes, which shows that it has
+/// begun.
 const UNCACHED_TIME: Duration = Duration::from_millis(250);
 
 impl Vfs {
@@ -49,7 +56,9 @@ impl Vfs {
         let (last, attempt) = self.walks.next_request(thread, Some((parent, &name)));
 
         // If the kernel had the name in its cache, it takes ESTALE or "missing" only as a reason to drop the
-        // name, and asks again at once. That request must get the same answer.
+        // name, and asks again at once. That request must get the same answer, or the first attempt would go
+        // on with the inode after all. `Refused` means that the answer was ESTALE, and `Hidden` that an
+        // existing target was reported as missing.
         let last_of_this_name = last.as_ref().filter(|last| last.is_of(parent, &name));
         match last_of_this_name.map(|last| last.outcome) {
             Some(LookupOutcome::Refused) => return Err(Refusal::Stale.into()),
@@ -70,10 +79,10 @@ impl Vfs {
         };
         let stamp = self.stamp();
         let Some(FoundName { inode, is_new }) = self.find_name(parent, &name).await? else {
-            // While the node makes an inotify event, it can *park* a directory: the kernel then has it under
-            // a temporary name (`watches/moves.rs`). A path walk that has found the directory just before
-            // asks for that name. After "missing", the kernel would drop the directory with the mounts below
-            // it.
+            // A cached directory can be in the way of a replayed call that needs its name. The node then
+            // *parks* it: the kernel then has it under a temporary name (`watches/moves.rs`). A path walk
+            // that has found the directory just before asks for that name. After "missing", the kernel would
+            // drop the directory with the mounts below it.
             if let Some(parked) =
                 parked_directory(&self.backend.reader(), &name)?.filter(|parked| parked.parent == parent)
             {
@@ -101,9 +110,11 @@ impl Vfs {
                 return Ok((None, CachePermit::none()));
             }
 
-            // The kernel may ask for this name again at once, and must then get ESTALE again (see above), but
-            // not in the second attempt. To tell the two apart, make the kernel forget the directory's
-            // attributes: the second attempt then begins with a request for them.
+            // The thread's next lookup of this name can be one of two things. It can repeat this lookup
+            // within the first attempt, and must then get ESTALE again (see above). Or it belongs to the
+            // second attempt, and must not. So make the kernel forget the directory's attributes. The second
+            // attempt then begins with a request for them, and any request in between clears the thread's
+            // previous lookup.
             *self.uncached_until.lock() = self.clock.monotonic() + UNCACHED_TIME;
             self.forget(vec![KernelEntry::Attributes(parent)]).await;
             note(LookupOutcome::Refused);
@@ -141,13 +152,16 @@ impl Vfs {
         let mut stamp = self.stamp();
         let mut entries = self.read_dir(ino, handle, cookie, entries_max).await?;
 
+        // Taking a lease makes a writer on another node commit, which a plain `ls` must not cause. So
+        // `wanted` is `All` only if the thread evidently uses attributes, as `ls -l` does. `is_fresh` says
+        // whether this node can read the attributes without asking for their leases.
         let wanted = self.listings.next_page(thread, ino, handle, entries.len());
         if wanted == ListedAttributes::All {
             let inodes: Vec<Ino> = entries.iter().map(|entry| entry.ino).collect();
             if !self.backend.is_fresh(ReadSet::attributes(&inodes)) {
                 self.refresh(ReadSet::attributes(&inodes)).await?;
                 // Read the page again, because the kernel may cache only what was read under the new leases.
-                // After a page without attributes, it would ask for each of the following files alone.
+                // Without their attributes in the page, the kernel would send a lookup for each file.
                 stamp = self.stamp();
                 entries = self.read_dir(ino, handle, cookie, entries_max).await?;
             }
@@ -161,6 +175,8 @@ impl Vfs {
                 && self.backend.is_fresh(ReadSet::attributes(&[entry.ino]))
                 && let Some(inode) = reader.inode(entry.ino)?
             {
+                // The kernel learns of this inode without a lookup. So note here that this node has seen its
+                // number, and in which directory.
                 self.open.record_ino(inode.ino);
                 self.load.trees.note_parent(inode.ino, inode.kind, ino);
                 inodes.push(Some(self.for_kernel(inode).await));
@@ -181,9 +197,10 @@ impl Vfs {
         Ok(entries.into_iter().zip(inodes).map(with_permit).collect())
     }
 
-    /// Prepares attributes for a reply. They show the kernel the changes of other nodes, so this first waits
-    /// until it has dropped the pages that these changes made stale. Otherwise, an application could see a
-    /// new mtime and old contents.
+    /// Prepares attributes for a reply. They show the kernel the changes of other nodes, so this waits until
+    /// the kernel has dropped the pages that these changes made stale. Otherwise, an application could see a
+    /// new mtime and old contents. A file without blocks that a mapping may have filled is also shown as
+    /// allocated.
     pub async fn for_kernel(&self, mut inode: Inode) -> Inode {
         let ino = inode.ino;
         if inode.allocated_bytes == 0 && self.may_have_changed_pages(ino) {
@@ -194,8 +211,8 @@ impl Vfs {
         }
 
         self.invalidations().wait_delivered(ino).await;
-        // The reply to a call that is made for inotify may be on its way with an older size. The kernel would
-        // take that size even after a newer one, so this answer must come later.
+        // The reply to a replayed setattr may be on its way with an older size. The kernel would take that
+        // size even after a newer one, so this answer must come later.
         self.replay.wait_for_size(ino).await;
         inode
     }

@@ -3,7 +3,7 @@
 //! A file is a list of extents. Each refers to bytes of an immutable chunk, or stands for allocated zeros,
 //! and the gaps between them are holes. Writes of this node that are not committed yet (*unflushed* bytes)
 //! lie on top. An *op* is a change of the replicated metadata. The backend orders a file's ops after its
-//! unflushed writes.
+//! unflushed writes. `refresh` brings this node's view of a file up to date with the changes of other nodes.
 //!
 //! - fallocate first reserves free space for the holes that it fills. That reservation lasts until the op has
 //!   ended, so that other calls on this node cannot take the space in between.
@@ -13,9 +13,10 @@
 //!   write to one of the two files does not show in the other. A large copy takes several ops, and is not
 //!   atomic.
 //!
-//! fallocate and copy_file_range note the node's *session*, on which its leases and locks rest, before their
-//! first wait. Their change of the bytes fails if that session ends meanwhile: other nodes may have changed
-//! the file by then.
+//! fallocate and copy_file_range note the node's *session*, on which its locks and its *leases* (permissions
+//! to use an inode without asking the leader) rest, before their first wait. The `submit_in` methods submit
+//! an op in that session. Their change of the bytes fails if that session ends meanwhile: other nodes may
+//! have changed the file by then.
 
 use bramble_backend::{ReadSet, SyncWhat, uncovered_ranges};
 use bytes::Bytes;
@@ -96,9 +97,11 @@ impl Vfs {
 
     /// Returns the next data or hole at or after `offset`. ENXIO beyond the end, or if no more data follows.
     pub async fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
+        // Make the kernel write back what a mapping has changed, or those bytes could look like a hole.
         self.collect_changed_pages(ino).await;
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
+        // `present` returns the inode, or ESTALE if it is gone.
         let size = present(&reader, ino)?.size;
 
         let block_of = |at: u64| at - at % HOLE_BLOCK_BYTES;
@@ -149,7 +152,8 @@ impl Vfs {
 
     /// Copies a range to another file or to another offset in the same file. `source` and `target` are each
     /// an inode and an offset. Returns the number of bytes, which is less than `len` at the end of the
-    /// source, or if a later step has failed.
+    /// source, or if an op after the first has failed. If the target's privileges cannot be cleared, the
+    /// result is an error, although the first op has copied bytes.
     pub async fn copy_range(
         &self,
         source: (Ino, u64),
@@ -171,8 +175,10 @@ impl Vfs {
         let original = present(&self.backend.reader(), source_ino)?;
         let is_from_snapshot = self.snapshot_of(&original)?.is_some();
         if is_from_snapshot {
-            // Rescuing files from a snapshot must work on a full cluster. So the files that this node creates
-            // next may use the devices' reserve (`free_space.rs`).
+            // Rescuing files from a snapshot must work on a full cluster. This target exists already, but a
+            // copy of a tree goes on to create further files, and a create does not say what it is for. So
+            // for the next minute, new names on this node may use the devices' *reserve*, the space that `df`
+            // never shows as free (`free_space.rs`).
             self.note_rescue();
         }
 
@@ -243,7 +249,8 @@ impl Vfs {
         Ok(done)
     }
 
-    /// Clears setuid, setgid and capabilities after a change of contents, where the op does not do it itself.
+    /// Clears setuid, setgid and capabilities after `Op::Fallocate` or `Op::CopyRange`. Unlike a write, these
+    /// ops have no flag for setuid and setgid.
     async fn drop_privileges(&self, inode: &Inode, caller: Caller) -> Result<(), FsError> {
         self.drop_capability(inode).await?;
         if caller.is_root() || inode.kind != FileKind::Regular || inode.mode & 0o6000 == 0 {

@@ -1,9 +1,9 @@
 //! Lets the kernel cache the attributes of a file that is open for writing on this node.
 //!
 //! **Problem.** A database such as PostgreSQL asks for the size of its files before each query, so these
-//! answers must be cached. But the kernel does not drop them reliably. For an asynchronous write, it does so
-//! when the write begins, and not when it ends. After an `fallocate` or the write-back of a mapped page, it
-//! still stores an older answer that was on its way.
+//! answers must be cached. But the kernel does not reliably drop cached attributes when the file changes. For
+//! an asynchronous write, it drops them when the write begins, and not when it ends. After an `fallocate` or
+//! the write-back of a mapped page, it still stores an older answer that was on its way.
 //!
 //! **Method.** The node marks a file when it gives such an answer. The next change tells the kernel to drop
 //! the attributes, after it is applied and before it replies. That notification never waits, and makes the
@@ -38,7 +38,8 @@ struct MarkTable {
 }
 
 impl Vfs {
-    /// Marks a file if it is open for writing. Returns whether it is.
+    /// Marks a file if it is open for writing. Returns whether it is. *Written* means just that in all names
+    /// here. `self.locks` knows it, because it also keeps the open handles.
     pub(super) fn mark_if_written(&self, ino: Ino) -> bool {
         let mut marks = self.attribute_marks.0.lock();
         // This check and that of `unmark_unless_written` both run under the lock of the marks. So a close
@@ -61,11 +62,12 @@ impl Vfs {
         }
     }
 
-    /// Whether this node's writers allow the kernel to cache an answer with the attributes of `inode`.
+    /// Whether this node's writers allow the kernel to cache an answer with the attributes of `inode`. For an
+    /// answer of the kind `Attributes`, this also sets the mark if the file has a writer.
     pub(super) fn do_writers_allow_caching(&self, inode: &Inode, kind: AnswerKind) -> bool {
-        // The name of a file with a writer is never cached. Invalidating a name waits for applications that
-        // change its directory, which a writer often does, and another node that wants the file would have to
-        // wait for that.
+        // The name of a file with a writer is never cached. This node would have to invalidate the name
+        // before another node could have the file. The kernel delays that while an application changes the
+        // directory, which writers often do. So the other node would wait too.
         if kind != AnswerKind::Attributes {
             return !self.locks.is_written(inode.ino);
         }
@@ -76,8 +78,9 @@ impl Vfs {
         // A mapping fills a file without a request. With cached attributes, tar would still see a file
         // without blocks, and take it for one hole.
         let may_fill_unnoticed = inode.allocated_bytes == 0 && inode.size > 0;
-        // A read of cached pages must ask for the attributes, because that answer waits until the old pages
-        // are dropped.
+        // The kernel may still have pages that a change has made stale, and whose invalidation is due.
+        // Without cached attributes, it asks for them before a read, and that answer waits until the stale
+        // pages are dropped.
         let has_old_pages = self.invalidations().is_due(inode.ino);
         let current = self.backend.reader().inode(inode.ino);
         let is_current = current.is_ok_and(|current| current.as_ref() == Some(inode));

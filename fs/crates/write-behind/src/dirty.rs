@@ -3,9 +3,9 @@
 //! Later bytes replace earlier ones in memory, so a page that a database overwrites a hundred times commits
 //! once. Any sequence of writes and truncations reduces to one truncation, at the smallest size, followed by
 //! ranges that do not overlap. A truncation drops the ranges beyond its size at once, so all remaining ranges
-//! lie on top of it. The file's size is no part of a layer: the inode has it. A later, larger truncation need
-//! not be kept either, because it only adds zeros, and all bytes beyond the smallest size read as zeros
-//! unless a range covers them.
+//! lie on top of it. The file's size is no part of a layer: the inode has it. A later, larger truncation
+//! drops the ranges beyond its size too, but need not be kept: all bytes beyond the smallest size read as
+//! zeros unless a range covers them.
 //!
 //! `dirty_file.rs` stacks the layers of a file over its committed contents. [`runs`] joins the ranges of a
 //! layer for their commit.
@@ -18,7 +18,8 @@ use bytes::{Bytes, BytesMut};
 /// Estimated memory for a range, in addition to its bytes.
 pub(super) const RANGE_OVERHEAD_BYTES: usize = 128;
 /// Estimated memory for the record of one change in the mount log, also while that log is being shortened.
-/// The mount log keeps each uncommitted change for the next daemon, in case this one ends.
+/// The mount log is memory that outlives this process. It keeps each uncommitted change, so that a restarted
+/// daemon can continue the mount.
 const RECORD_BYTES: usize = 1024;
 
 /// Changes of a file's contents: first a truncation (the *cut*), then writes.
@@ -41,6 +42,7 @@ impl Layer {
     }
 
     /// Estimated memory for the changes that are still visible. The cut counts like a range without bytes.
+    /// The check of quotas also uses this as a bound of what the layer adds.
     pub(super) fn cost_bytes(&self) -> usize {
         self.bytes + (self.ranges.len() + usize::from(self.cut.is_some())) * RANGE_OVERHEAD_BYTES
     }
@@ -53,7 +55,7 @@ impl Layer {
         self.ranges.iter().map(|(offset, data)| (*offset, data))
     }
 
-    /// Written bytes alone.
+    /// The total length of the ranges, without any overhead or replaced bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -135,7 +137,8 @@ impl Layer {
         }
     }
 
-    /// The part of the layer that is visible in `start..end`.
+    /// The ranges that overlap `start..end`, and the cut if it lies before `end`. The ranges are not clipped,
+    /// so they can reach beyond both ends.
     pub(super) fn view(&self, start: u64, end: u64) -> LayerView {
         let end = end.max(start);
         let before = self.ranges.range(..start).next_back();

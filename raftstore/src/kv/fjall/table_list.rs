@@ -1,9 +1,10 @@
 //! Verifies the list of tables (sorted files) of the metadata's LSM tree, before the tree is opened.
 //!
-//! The crate `lsm-tree` saves that list in a file `vN`. Its file `current` has the number N and a checksum of
-//! the list, but the crate never compares that checksum. With a damaged list, the tree could open with rows
-//! missing, and would delete the tables that the list no longer names. This check reports damage instead, so
-//! that the node replaces its metadata with that of another node.
+//! The engine `Fjall` is built on the crate `lsm-tree`, which saves that list in a file `vN`. Its file
+//! `current` has the number N and a checksum of the list, but the crate never compares that checksum. With a
+//! damaged list, the tree could open with rows missing, and would delete the tables that the list no longer
+//! names. This check reports damage instead, so that the node replaces its metadata with that of another
+//! node.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -17,7 +18,7 @@ use crate::kv::{KvError, io_error};
 pub(super) fn verify(dir: &Path) -> Result<(), KvError> {
     let current = match std::fs::read(dir.join(CURRENT_VERSION_FILE)) {
         // A new tree has no list yet. An old tree that has lost this file passes too, but cannot pose as an
-        // empty store: `store_dir.rs` then misses the row that it has written into each engine, and reports
+        // empty store: `store_dir.rs` writes a row into each engine, finds that this row is gone, and reports
         // damage.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         current => current.map_err(|error| io_error(&error))?,
@@ -25,6 +26,7 @@ pub(super) fn verify(dir: &Path) -> Result<(), KvError> {
 
     let (version, checksum) = version_and_checksum(&current)
         .ok_or_else(|| KvError::Damaged("the file that names its list of tables is too short".into()))?;
+    // `io_error` reports a missing list as damage.
     let list = std::fs::read(dir.join(format!("v{version}"))).map_err(|error| io_error(&error))?;
 
     if xxh3_128(&list) != checksum {

@@ -6,9 +6,11 @@
 //! because chunks never change, and each stays while any file refers to it. Most writes do not reach the log
 //! in this form: their node collects them in memory, and commits them as a flush (`flush.rs`).
 //!
-//! One log entry may change only a limited number of extents. Beyond that, fallocate answers how far it came
-//! (its node then proposes the rest), copy_file_range copies less than was asked, and a write is refused.
-//! `apply` rolls back all changes of a refused operation.
+//! A [`Step`] is the transaction of one operation. One log entry may change only a limited number of extents,
+//! so the step's `overwrite`, `cut` and `fill_holes` return the offset that they have reached. If that is
+//! before the range's end, fallocate answers how far it came (its node then proposes the rest),
+//! copy_file_range copies less than was asked, and a write is refused. `apply` rolls back all changes of a
+//! refused operation.
 
 use crate::meta::types::*;
 use crate::meta::{Data, Fallocate, MetaError, Refusal, Reply, WriteAt, tables};
@@ -81,8 +83,10 @@ fn source_of(step: &Step<'_, '_>, data: Data) -> Result<(Source, u64), Fail> {
             if offset.checked_add(len).is_none_or(|end| end > CHUNK_BYTES_MAX) {
                 return Err(malformed("a write's bytes lie outside of any chunk"));
             }
-            // Refuses a chunk that its writer has given up, or whose writer's session has ended. Nodes may
-            // have deleted such a chunk.
+            // A node stores a chunk before it proposes the write. Other nodes may delete a chunk without
+            // references once its writer has declared that it will not use it, or once the writer's
+            // *session*, its connection to the cluster, has ended. This check refuses such a chunk, so no
+            // file refers to deleted bytes.
             sessions::check_chunk(step.txn, id)?;
             Ok((Source::Chunk { id, offset }, u64::from(len)))
         }
@@ -118,7 +122,8 @@ pub(super) fn fallocate(
         Fallocate::AllocateKeepSize | Fallocate::PunchHole | Fallocate::ZeroRangeKeepSize => size,
     };
 
-    // To allocate within the size changes no byte that a reader sees, so mtime stays.
+    // An allocation that keeps the size, also one beyond the end of the file, changes no byte that a reader
+    // sees, so mtime stays.
     let reads_the_same = matches!(what, Fallocate::Allocate | Fallocate::AllocateKeepSize);
     if reads_the_same && step.inode(ino)?.size == size {
         step.attributes_changed(ino)?;
@@ -167,6 +172,7 @@ pub(super) fn copy_range(
     let len = step.cut(target, target_offset, target_end)? - target_offset;
     let source_end = source_offset + len;
 
+    // An extent beyond the new `source_end` is clipped to the length 0, and `insert` ignores it.
     for extent in shared {
         let extent = extent.clip(source_offset, source_end);
         let offset = target_offset + (extent.offset - source_offset);

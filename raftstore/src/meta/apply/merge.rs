@@ -1,22 +1,25 @@
 //! Makes extents refer to a new chunk into which their bytes were copied. The contents of the file do not
-//! change.
+//! change. This file calls that a *move*.
 //!
 //! Two background tasks propose this. The *merger* copies small writes from the log into chunks, and the
-//! *cleaner* copies the used bytes out of chunks that are mostly garbage. Both work without leases, so
-//! applications can overwrite a range between the copy and this operation. So each operation lists the
-//! extents that were copied (`expected`), and only the parts that still refer to the same offset in the same
-//! chunk move. Chunks are immutable, so these parts still have the copied bytes. Skipping a part is always
-//! safe: it keeps its old chunk. A repeated operation skips the parts that have moved, because they no longer
-//! match.
+//! *cleaner* copies the used bytes out of chunks that are mostly garbage. Both work without *leases*, the
+//! permissions that would keep others from changing a file, so applications can overwrite a range between the
+//! copy and this operation. So each operation lists the extents that were copied (`expected`), and only the
+//! parts that still refer to the same offset in the same chunk move. Chunks are immutable, so these parts
+//! still have the copied bytes. Skipping a part is always safe: it keeps its old chunk. So a move may also
+//! stop when it has spent its *budget*, the number of extents that one log entry may handle. A repeated
+//! operation skips the parts that have moved, because they no longer match.
 //!
 //! The task stores the new chunk before it proposes the move. `sessions::check_chunk` refuses a move that
 //! comes so late that nodes may have deleted that chunk as unused.
 //!
 //! A snapshot shows its volume's present rows, and usually `apply` saves the old version of a row for the
 //! snapshot before the row changes. A move saves none, or each snapshot would keep the old chunk. It rewrites
-//! the row in place, for all snapshots that show it. A snapshot may show an extent together with older
-//! versions of its neighbours, and new rows for its parts might collide with those. So such an extent moves
-//! only as a whole.
+//! the row in place, for all snapshots that show it.
+//!
+//! An extent's key is its file and the offset of its *end*, so moving only a part would add rows under new
+//! keys. A snapshot may have an older version saved under such a key, and would show that version in place of
+//! the new row. So an extent that a snapshot may show moves only as a whole, which keeps its key.
 
 use crate::meta::tables::ExtentValue;
 use crate::meta::types::*;
@@ -33,6 +36,7 @@ enum MergedFile {
     /// In the table of extents. Snapshots may show the rows of a file that `is_shared`.
     Live { inode: Inode, is_shared: bool },
     /// In the old versions of rows that are saved for a snapshot. `ino` is the file's number in the volume.
+    /// Snapshots take their numbers from the counter of projects, hence the type.
     Saved { snapshot: ProjectId, ino: Ino },
 }
 
@@ -40,6 +44,7 @@ enum MergedFile {
 /// for snapshots.
 fn find(step: &mut Step<'_, '_>, ino: Ino) -> Result<Option<MergedFile>, Fail> {
     step.only_moves_bytes = true;
+    // The number of a snapshot's inode contains the snapshot's number.
     if let Some((snapshot, ino)) = history::split_ino(ino) {
         return Ok(Some(MergedFile::Saved { snapshot, ino }));
     }
@@ -50,7 +55,8 @@ fn find(step: &mut Step<'_, '_>, ino: Ino) -> Result<Option<MergedFile>, Fail> {
     Ok(Some(MergedFile::Live { inode, is_shared }))
 }
 
-/// If the file is gone, there is nothing to merge, and the operation succeeds.
+/// Moves extents of one file. Each run names a new chunk, in which the bytes of its extents follow each
+/// other. If the file is gone, there is nothing to move, and the operation succeeds.
 pub(super) fn merge(step: &mut Step<'_, '_>, ino: Ino, runs: &[Merge]) -> Result<Reply, Fail> {
     let Some(file) = find(step, ino)? else {
         return Ok(Reply::Done);
@@ -87,7 +93,8 @@ pub(super) fn merge_files(
     Ok(Reply::Done)
 }
 
-/// As [`merge_files`], with a location of its own for each extent.
+/// As [`merge_files`], with an offset of its own in the chunk for each extent. The background tasks propose
+/// this form.
 pub(super) fn relocate(
     step: &mut Step<'_, '_>,
     chunk: ChunkId,
@@ -148,7 +155,7 @@ fn bytes_of(extents: &[Extent]) -> Result<u64, Fail> {
 ///
 /// A part is unchanged if it still refers to the same offset in the same chunk, also if its extent was cut or
 /// split. Nothing after the end of the file is replaced, because only allocated zeros may be there. If the
-/// operation reaches its limit of extents, the rest stays for the next merge.
+/// operation has spent its budget, the rest stays for the next merge.
 fn replace(
     step: &mut Step<'_, '_>,
     (file, is_shared): (&Inode, bool),
@@ -184,7 +191,8 @@ fn replace(
 }
 
 /// As [`replace`], for an extent that is saved for a snapshot. Such a row is never cut. But if the snapshot
-/// was removed, the row may have gone to an older one, and is then skipped.
+/// was removed, its saved rows may have passed to the next older snapshot, which shows them too. The row is
+/// then not found here, and is skipped.
 fn replace_saved(
     step: &mut Step<'_, '_>,
     (snapshot, ino): (ProjectId, Ino),
@@ -192,8 +200,10 @@ fn replace_saved(
     source: Source,
 ) -> Result<(), Fail> {
     let row = keys::extent(ino, expected.end());
+    // `None` if no version is saved, or if the saved version says that the row did not exist.
     let saved = history::saved(step.txn, &row, snapshot)?.flatten();
     if history::extent_in(&row, &saved)? == Some(expected) {
+        // The deletion takes the old value out of the counts, and `put_saved` adds the new one.
         step.delete_saved(&row, snapshot, &saved)?;
         let len = expected.len;
         step.put_saved(

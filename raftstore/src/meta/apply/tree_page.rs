@@ -30,6 +30,7 @@ const EXTENTS_EACH: usize = 4;
 #[derive(Default)]
 pub(super) struct TreePage {
     inodes: BTreeMap<Ino, Inode>,
+    /// The rows of each file's extents, each a key and its encoded value.
     extents: BTreeMap<Ino, Vec<Pair>>,
     /// The rows that the scans of a snapshot have skipped, because it does not show them. The caller counts
     /// them as work.
@@ -37,8 +38,9 @@ pub(super) struct TreePage {
 }
 
 impl TreePage {
-    /// Reads the `wanted` inodes. Includes extents only of files with few of them.
-    /// They must be all in one snapshot, or all in none. Stops early after `skipped_max` skipped rows.
+    /// Reads the `wanted` inodes. These inodes must be all in one snapshot, or all in none. The files of a
+    /// run share one limit of extents. The file at which the scan reaches it gets no extents, nor do the
+    /// files after it. Stops early after `skipped_max` skipped rows.
     pub(super) fn read(kv: &dyn Read, wanted: &BTreeSet<Ino>, skipped_max: usize) -> Result<Self, KvError> {
         let mut page = Self::default();
         let mut run: Vec<Ino> = Vec::new();
@@ -79,6 +81,7 @@ impl TreePage {
         let wanted: BTreeSet<Ino> = run.iter().copied().map(row_ino).collect();
         let first = row_ino(*first);
         let last = row_ino(*last);
+        // A key begins with one byte for its table. The inode's number follows, at offset 1.
         for (key, coded) in read(keys::inode(first), keys::inode(last), usize::MAX)?.rows {
             if let Some(ino) = keys::u64_at(&key, 1).filter(|ino| wanted.contains(ino)) {
                 self.inodes.insert(ino, value::decode_inode(&coded)?);
@@ -106,7 +109,9 @@ impl TreePage {
         Ok(())
     }
 
-    /// Returns an inode once, if it was read. Its parent and project are those in its row.
+    /// Returns an inode once, if it was read. Only its number is changed to `ino`. Its parent and its
+    /// *project* (the volume or quota that it counts for) stay as its row has them, so for a snapshot's inode
+    /// they are those in the volume.
     pub(super) fn take_inode(&mut self, ino: Ino) -> Option<Inode> {
         self.inodes
             .remove(&row_ino(ino))

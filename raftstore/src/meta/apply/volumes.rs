@@ -1,18 +1,23 @@
-//! Applies the operations on volumes, and passes the other `VolumeOp`s on to their files.
+//! Applies the operations on volumes, and passes the other `VolumeOp`s on to their modules.
 //!
 //! A volume is a record with a name and options, which points to a directory. That directory is a *project*:
 //! a tree whose use is counted and limited. A new volume gets an empty directory, takes over an existing one,
 //! or is a copy of a snapshot or of another volume. A *hold* records that a container on some node uses the
 //! volume. It keeps the volume from being removed or restored, unless that is forced.
 //!
-//! A removal only takes the name of the top directory, and a restore gives that name to a copy of a snapshot.
-//! So both are atomic. The copy usually exists already (`copies.rs`), and only `VolumeOp::Restore` makes it
-//! in the same log entry. The leader deletes the old tree in the background (`prune.rs`). If an operation is
-//! refused halfway, the caller rolls all its changes back.
+//! A removal only deletes the name of the top directory, and a restore gives that name to a copy of a
+//! snapshot. So both are atomic. The copy usually exists already (`copies.rs`), and only `VolumeOp::Restore`
+//! makes it in the same log entry. `doom` records the old tree in the same log entry, and the leader deletes
+//! it in the background (`prune.rs`). A volume with the option `keep` leaves its directory in place when it
+//! is removed. If an operation is refused halfway, the caller rolls all its changes back.
+//!
+//! A snapshot usually copies nothing. It shows the volume's present rows, and `apply` *saves* the old version
+//! of a row for it when the row first changes.
 //!
 //! Nodes may have acknowledged changes in a volume that are not in the log yet. Each such change holds a
-//! shared lease of the project, and the proposer of a removal or a restore first takes the exclusive one. So
-//! these changes commit before the tree goes. `apply` itself checks no leases.
+//! shared *lease* of the project, a permission that the leader grants and recalls, and the proposer of a
+//! removal or a restore first takes the exclusive one. So these changes commit before the tree goes. `apply`
+//! itself checks no leases.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +46,9 @@ pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail>
 }
 
 /// The arms are in the order in which releases have added the operations. Each check of the feature level,
-/// which says what all nodes support, guards all arms below it.
+/// which says what all nodes support, guards all arms below it. A `_LEVEL` constant is the level that has
+/// brought a rule. All nodes read the level from the replicated state, so old and new binaries decide alike
+/// on each log entry.
 fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     match op {
         VolumeOp::Create {
@@ -85,6 +92,7 @@ fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> 
         }
         VolumeOp::SetQuota { directory, limits } => quota::set(step, *directory, *limits),
         VolumeOp::Prune { entries_max } => prune::prune(step, *entries_max),
+        // Charges projects for names and extents from before the level at which these count.
         VolumeOp::Recount { rows_max } => row_charges::recount(step, *rows_max),
         _ if step.context.level < SAVED_ROWS_LEVEL => {
             Err(malformed("the operation needs a higher feature level"))
@@ -95,16 +103,19 @@ fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> 
         VolumeOp::RestoreCopy { volume, copy, force } => {
             restore(step, volume, &TreeSource::Copy(*copy), *force)
         }
+        // Continues a cleanup in steps, such as that after a removed snapshot.
         VolumeOp::ScanRows { rows_max } => row_scans::scan_rows(step, *rows_max),
         _ if step.context.level < ADOPTIONS_LEVEL => {
             Err(malformed("the operation needs a higher feature level"))
         }
+        // An *adoption* makes an existing directory a project, over several log entries.
         VolumeOp::BeginAdoption { directory } => adoption::begin(step, *directory),
         VolumeOp::ContinueAdoption { project, rows_max } => adoption::proceed(step, *project, *rows_max),
         VolumeOp::EndAdoption { project } => adoption::end(step, *project),
         _ if step.context.level < DISSOLUTIONS_LEVEL => {
             Err(malformed("the operation needs a higher feature level"))
         }
+        // A *dissolution* ends a project, and leaves its files as plain ones.
         VolumeOp::Dissolve { project } => dissolution::dissolve(step, *project),
         VolumeOp::SetLabel { name, key, value } => {
             let mut volume = step.volume(name)?;
@@ -115,12 +126,14 @@ fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> 
         }
         _ if step.context.level < UNDO_LEVEL => Err(malformed("the operation needs a higher feature level")),
         VolumeOp::Together(ops) => {
-            // The snapshots must come first. `apply` saves the old rows only at the end of the whole
-            // operation, so a snapshot always shows the state before it.
+            // Applies all operations or none. The snapshots must come first: `apply` saves the old rows only
+            // at the end of the whole operation, so a snapshot always shows the state before it.
             let is_in_order = ops.is_sorted_by_key(|op| !matches!(op, VolumeOp::Snapshot { .. }));
             if ops.len() > TOGETHER_OPS_MAX || !is_in_order || !ops.iter().all(VolumeOp::can_be_combined) {
                 return Err(malformed("these operations cannot be combined"));
             }
+            // A `Create` can be combined only if its source is a finished copy. It is reported as a restore,
+            // because applications may still use a directory that had its name before.
             for op in ops {
                 if let (Reply::Volume(volume), VolumeOp::Create { .. }) = (run_volume_op(step, op)?, op) {
                     step.events.push(Event::Restored { ino: volume.root });
@@ -220,6 +233,7 @@ impl Step<'_, '_> {
             TreeSource::Volume(name) => self.volume(name)?.root,
             TreeSource::Snapshot { volume, name } => self.snapshot(volume, name)?.root,
             TreeSource::Directory { .. } => {
+                // Only `BeginCopy` takes this source. Its result arrives here as `TreeSource::Copy`.
                 return Err(malformed("a part of a snapshot must be copied in steps"));
             }
             TreeSource::Copy(project) => return Ok((self.take_copy(*project, parent, limits)?, *project)),
@@ -283,6 +297,7 @@ impl Step<'_, '_> {
             let project = self.inode(old.ino)?.project;
             let record = self.project(project)?;
             self.put_project(Project {
+                // Unlike `Removed`, this kind tells that another tree has taken the old one's place.
                 kind: ProjectKind::Replaced,
                 ..record
             });
@@ -347,8 +362,8 @@ fn create(
             return Err(VolumeError::Exists(format!("volume {name}")).into());
         }
 
-        // `apply` itself sets `keep` if the directory existed before. The same request again must still
-        // match.
+        // This function sets `keep` below if the directory existed before, so that a removal spares its
+        // files. The same request again must still match.
         let keep = options.keep || keeps_adopted && volume.options.keep;
         check_same(
             &volume,
@@ -385,7 +400,9 @@ fn create(
             }
             let inode = step.inode(found.ino)?;
             let project = step.make_project(&inode, ProjectKind::Volume, options.limits)?;
-            // Earlier snapshots of the files outside of volumes still show this tree, and need its old rows.
+            // The directories outside of volumes have snapshots of their own. Those taken so far show this
+            // tree, and later ones do not. Record the last that does, so that old rows are saved only up to
+            // that one.
             step.leave_outside_history(project)?;
             (found.ino, project)
         }
@@ -421,7 +438,8 @@ fn create(
     Ok(Reply::Volume(volume))
 }
 
-/// Refuses to create an existing volume again with other options.
+/// Refuses to create an existing volume again with other options. It does not compare the labels, the parent
+/// or the entry's name: the volume keeps those that it has.
 fn check_same(volume: &Volume, options: &VolumeOptions) -> Result<(), Fail> {
     let there = &volume.options;
     let differs = [
@@ -488,8 +506,9 @@ fn remove(step: &mut Step<'_, '_>, name: &str, keep: Option<bool>, force: bool) 
 /// Allows only root to enter the directories that contain volumes and snapshots.
 ///
 /// Root in a container can put set-user-id binaries and device files into its volume. With these, any local
-/// user could become root on every node. Earlier versions created both directories open to all users. A mode
-/// that an administrator has chosen stays.
+/// user could become root on every node. Earlier versions created both directories with the owner root and
+/// the mode 0755. Only a directory that still has both gets a new mode, even if an administrator has chosen
+/// them. `set_feature_level` calls this once, when the cluster reaches `ENTRY_LIMITS_LEVEL`.
 pub(super) fn hide_directories(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     for name in [SNAPSHOTS_DIRECTORY, VOLUMES_DIRECTORY.as_bytes()] {
         let Some(entry) = step.entry(ROOT_INO, &Bytes::from_static(name))? else {

@@ -3,15 +3,16 @@
 //! A chunk is *dead* if no file refers to it, and no op (a change in the Raft log) ever will
 //! (`StateView::fate`). The log reports each chunk that loses its last reference, which makes it only a
 //! *candidate*. The node keeps a candidate for another `dead_grace`, or for 2 s if it is short of space,
-//! because a reader may just have read its name. A chunk without references is only *undecided* while its
-//! writer may still propose an op that refers to it, and is then checked again later. So a candidate can
+//! because a reader may just have read its name. While its writer may still propose an op that refers to it,
+//! a chunk without references is not dead but *undecided*, and is checked again later. So a candidate can
 //! become live again, but a dead chunk cannot.
 //!
 //! A chunk stops being undecided when its writer's *session* (its connection to the cluster) ends, or when
-//! the writer commits a *low watermark* above the chunk's number. From then on, the state machine refuses a
-//! first reference to it. So the verdict *dead* holds for all later states, and is safe on a node that lags
-//! behind the log. The grace is not needed for safety: a reader that comes too late looks up the file's
-//! chunks again.
+//! the writer commits a *low watermark* above the chunk's number. A writer numbers its chunks in ascending
+//! order, and declares with the watermark that it will add no first reference to those below. In both cases,
+//! the state machine refuses such a reference from then on. So the verdict *dead* holds for all later states,
+//! and is safe on a node that lags behind the log. The grace is not needed for safety: a reader that comes
+//! too late looks up the file's chunks again.
 //!
 //! A copy is *surplus* if the chunk is live, this node is not one of its *replicas* (the nodes that should
 //! store it), and all replicas have it. Until then it is a *handoff copy*. Either this node took it in place
@@ -53,7 +54,7 @@ const WALK_PAUSE_FACTOR: u32 = 10;
 /// reads the file's extents again.
 const SHORT_GRACE: Duration = Duration::from_secs(2);
 
-/// Copies that this node can drop.
+/// What a walk has found in one page: the copies that this node can drop, and what it must check again.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
     /// No file will ever refer to these.
@@ -70,7 +71,8 @@ pub(crate) struct Garbage {
 
 impl Maintainer {
     pub(super) async fn reclaim_loop(self: Arc<Self>) {
-        // The candidates for dropping. `drop_dead` decides when their grace is over.
+        // The candidates and the undecided chunks, none of which need be dead. `drop_dead` decides when their
+        // grace is over.
         let mut dead = DelayedChunks::default();
         let mut walk_at = Instant::now() + self.grace();
         // The time until a walk that must be repeated.
@@ -90,7 +92,8 @@ impl Maintainer {
                     }
                 }
                 () = sleep_until(check_at) => {
-                    // The queue has the due times of the full grace. Look ahead by what a shortage takes off.
+                    // Each chunk is queued for the full `dead_grace`. If a shortage of space shortens the
+                    // grace, also take the chunks that are due within the difference.
                     let due = dead.take_due_at(Instant::now() + (self.options.dead_grace - self.grace()), PAGE_CHUNKS);
                     // After a full page, more chunks may be due, so the next check follows at once.
                     if due.len() < PAGE_CHUNKS {
@@ -121,7 +124,8 @@ impl Maintainer {
     }
 
     /// Checks all chunks on this node. Drops surplus copies at once, and dead ones after another
-    /// `dead_grace`. Returns false if handoff copies or payloads remain, `dead` is full, or the metadata could not be read.
+    /// `dead_grace`. Returns false if handoff copies or payloads remain, `dead` is full, or the metadata
+    /// could not be read.
     async fn reclaim_walk(self: &Arc<Self>, dead: &mut DelayedChunks) -> bool {
         let mut after = None;
         // The handoff copies that remain.
@@ -193,7 +197,9 @@ impl Maintainer {
 
             let asked = Instant::now();
             let surplus = self.on_all(&replicas, chunks).await;
-            // After slow answers, the replicas' promises to keep their copies may soon run out.
+            // After slow answers, the replicas' promises to keep their copies may soon run out. This is the
+            // only check of their age. The drop follows when the other groups of this page have been asked,
+            // and `drop_surplus` checks only that this node has made no promise itself.
             if asked.elapsed() < self.replicator.promises.reliable_for() {
                 garbage.surplus.extend(surplus);
             }
@@ -243,7 +249,9 @@ impl Maintainer {
     }
 
     /// Live chunks after `after`, in order. Most chunks of a node are live, and one list is much cheaper than
-    /// a look-up for each. The list may end before `last`, so a chunk that is not in it can still be live.
+    /// a look-up for each. The list may end before `last`, so a chunk that is not in it can still be live. So
+    /// an empty list, as for a page that ends with a payload, is safe too: the caller looks up each chunk
+    /// that it lacks.
     fn live_after(&self, after: Option<ChunkId>, last: Option<ChunkId>) -> Result<Vec<ChunkId>, KvError> {
         match last {
             Some(last) if last.payload_index().is_none() => {
@@ -300,7 +308,7 @@ impl Maintainer {
         for (id, fate) in fates {
             match fate {
                 Fate::Dead => {
-                    // An event that the simulation checks. It has nothing to do with the replicas' promises.
+                    // The simulation checks each such event against the rule that the field `promise` names.
                     tracing::trace!(promise = "chunk dead", id.session, id.seq);
                     self.replicator.store.remove(id);
                 }

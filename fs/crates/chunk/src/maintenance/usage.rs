@@ -1,14 +1,25 @@
-//! Counts how many bytes of each local chunk the files use, and tells the store. The rest is garbage, which
-//! `df` offers as free, and which the *cleaner* frees by copying the used bytes elsewhere.
+//! Counts how many bytes of each local chunk the files use, and records that in this node's chunk store. The
+//! rest is garbage, which `df` offers as free, and which the *cleaner* frees by copying the used bytes
+//! elsewhere.
+//!
+//! The counts are not replicated, and may be out of date. A wrong count can cost a needless copy or a wrong
+//! figure in `df`, but no chunk is deleted because of it. This loop only names chunks that look *dead*, which
+//! means that no file uses them or ever will, and `reclaim.rs` reads the metadata again before it drops one.
+//! The cleaner, too, finds the bytes to copy in the metadata, and not in these counts.
+//!
+//! # Counting
 //!
 //! Used bytes are of two kinds. *Expiring* bytes are used only by snapshots that Bramble removes by itself.
-//! All other used bytes and all other snapshots are *lasting*.
+//! `df` offers them as free, too. Used bytes and snapshots that do not expire are *lasting*.
 //!
-//! The log reports each chunk that loses or gains users, so usually only those are counted again. A *walk*
-//! over all chunks is needed after a start, after events were lost (a full queue, a failed count, a Raft
+//! The *watcher* collects the log's events about each chunk that loses or gains users, so usually only those
+//! are counted again. A count reads the *view*, this node's copy of the metadata, and sets the chunk's figure
+//! anew. It adds no differences, so a repeated count does no harm, and errors do not pile up. A *walk* over
+//! all chunks is needed after a start, after events were lost (a full queue, a failed count, a Raft
 //! snapshot), and after the removal of a lasting snapshot. A chunk is counted in up to two steps:
 //!
-//! 1. Its references say how many bytes each file uses. For one file, that figure is taken as it is.
+//! 1. Its references say how many bytes each file uses. For one file, that figure is taken as it is. It is
+//!    too high if the file uses a range twice, which only hides garbage.
 //! 2. If several files or snapshots use parts of it, the parts may overlap, and their sum is only an upper
 //!    bound. A *survey* then reads the *extents* of these files, their pointers into chunks, and counts
 //!    overlapping parts once. That is expensive, so it runs for many chunks together, with long pauses.
@@ -18,16 +29,16 @@
 //!
 //! The same steps find the expiring bytes (`expiring.rs`). They ask for the *keeper* of each part: the file
 //! itself, a lasting snapshot, or a *span* of consecutive expiring snapshots. [`Keepers`] is the list of
-//! snapshots that gives the answer.
+//! snapshots that gives the answer. It is a span because all snapshots between two changes of a file show the
+//! same bytes, which become free only when the last of them goes.
+//!
+//! # After a restart
 //!
 //! The first walk can take minutes, and a restart must not change `df`. So the loop saves the totals of
 //! garbage and of expiring bytes in small files, the *notes*. The next daemon *inherits* these totals, and
-//! uses them until it has counted for itself.
-//!
-//! The counts are not replicated, and may be out of date. A wrong count can cost a needless copy or a wrong
-//! figure in `df`, but no chunk is deleted because of it. This loop only names chunks that look *dead*
-//! (without a reference, and settled), and `reclaim.rs` reads the metadata again before it drops one. The
-//! cleaner, too, finds the bytes to copy in the extents, and not in these counts.
+//! uses them until it has counted for itself. The walk takes the expiring bytes that it finds off the
+//! inherited total, so that they do not count twice. That is only approximate, but the error ends with the
+//! first complete count, which drops what is left of that total.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,11 +59,11 @@ const PAGE_CHUNKS: usize = 512;
 /// Unsettled chunks that are remembered for another count. The others keep their count until an event or a
 /// walk names them.
 const UNSETTLED_CHUNKS_MAX: usize = 8192;
-/// With so many shared chunks waiting, their survey begins at once.
+/// With so many chunks waiting for a survey, it begins at once.
 const SURVEY_CHUNKS_MAX: usize = 32_768;
 /// A survey reads all extents of the chunks' files. The next one waits for this many times its duration.
 const SURVEY_PAUSE_FACTOR: u32 = 200;
-/// The same on a device that is short of free space.
+/// The factor during a shortage of free space on the device.
 const SHORT_SURVEY_PAUSE_FACTOR: u32 = 20;
 /// The same while a write waits for free space, or after a caller has asked for a prompt count
 /// (`hurry_survey`).
@@ -91,11 +102,12 @@ struct SurveyedChunk {
     used: UsedParts,
     /// The parts that remain when all expiring snapshots are gone.
     lasting: UsedParts,
-    /// The snapshots that hold the largest expiring part. All expiring bytes are attributed to them.
+    /// The snapshots that hold the largest expiring part. The store keeps only one span for each chunk, so it
+    /// counts all the chunk's expiring bytes as held by them.
     expiring: LargestPart,
 }
 
-/// Chunks whose count is not final.
+/// Chunks whose count is *open*, which means not final.
 #[derive(Default)]
 struct OpenCounts {
     /// Later ops may still use more of these.
@@ -115,6 +127,8 @@ impl Maintainer {
             needs_walk: true,
             ..OpenCounts::default()
         };
+        // The pause is a multiple of the last survey's duration. That is about zero here, so the first survey
+        // does not wait.
         let mut last_survey = Instant::now()..Instant::now();
         let mut earlier_unsettled = BTreeSet::new();
         let mut compared_at = Instant::now();
@@ -148,8 +162,9 @@ impl Maintainer {
 
             // A failed count has lost the changes that it took from the watcher.
             open.needs_walk |= counted.is_err();
-            // The first round has also done any survey that was needed, because no pause applied yet. So now
-            // this daemon's own figure of the expiring bytes replaces the one that the last daemon saved.
+            // The first round has also done any survey that was needed, because the first survey has no
+            // pause. So now this daemon's own figure of the expiring bytes replaces the one that the last
+            // daemon saved.
             if counted.is_ok() && !self.has_counted.swap(true, Ordering::Relaxed) {
                 store.drop_inherited_expiring();
             }
@@ -195,6 +210,7 @@ impl Maintainer {
             open.needs_walk |= self.read_keepers().await?;
         }
 
+        // Add the chunks that this node has newly stored.
         changes.chunks.extend(self.replicator.store.take_arrivals());
         let applied = self.replicator.view.applied();
         // Only a new log entry can settle a chunk.
@@ -257,8 +273,9 @@ impl Maintainer {
         }
     }
 
-    /// Counts those of `chunks` that this node stores. `shared` has the ones that a file has begun to share,
-    /// whose lasting bytes may have grown.
+    /// Counts those of `chunks` that this node stores. `shared` has those of which a file has begun to use
+    /// more, as after a clone. Only that can raise a chunk's lasting bytes. So for these, the earlier count
+    /// is `Outdated`. For the others, it is still a `Valid` upper bound.
     async fn count(
         self: &Arc<Self>,
         mut chunks: BTreeSet<ChunkId>,
@@ -321,8 +338,9 @@ impl Maintainer {
         let mut used_bytes: u64 = parts().sum();
         if used_bytes == 0 {
             match view.fate(id)? {
-                // `set_used_bytes` returns the bytes that have just become garbage. If there are any, no
-                // event has reported this chunk, so tell `reclaim.rs`, which drops it.
+                // `set_used_bytes` returns the bytes that have just become garbage. If there are any, the
+                // store did not count the chunk as dead yet, and `reclaim.rs` may not know of it. Naming it
+                // twice does no harm.
                 Fate::Dead if store.set_used_bytes(id, 0) > 0 => self.watcher.add_dead(id),
                 Fate::Dead => {}
                 // The chunk has just got its first reference, or may still get one. Count it again later.
@@ -358,7 +376,7 @@ impl Maintainer {
         Ok(())
     }
 
-    /// Counts the bytes of shared chunks once, however many snapshots and clones show them.
+    /// Counts each byte of the chunks in `to_survey` once, however many snapshots and clones show it.
     async fn survey(self: &Arc<Self>, open: &mut OpenCounts) -> Result<(), KvError> {
         let to_survey = std::mem::take(&mut open.to_survey);
         self.blocking(move |maintainer| {

@@ -1,10 +1,11 @@
 //! Sends one gRPC request to another node, and waits a limited time for the answer.
 //!
 //! The type of the request selects the method and the connection ([`PeerRequest`]), so a caller needs only
-//! [`Peers::call`] with an address, or [`ClusterParts::call`] with a node id. A failed call is not repeated,
-//! because only the caller knows whether that is safe. The exception is [`Peers::call_leader`], which repeats
-//! it once: if the callee is not the leader, it does nothing and names the leader, so a second call there is
-//! safe. In all signatures, `listen` is the address on which a node listens.
+//! [`Peers::call`] with an address, or [`ClusterParts::call`] with a node id, for which a running member
+//! looks up the address. A failed call is not repeated, because only the caller knows whether that is safe.
+//! The exception is [`Peers::call_leader`], which repeats it once: if the callee is not the leader, it does
+//! nothing and names the leader, so a second call there is safe. In all signatures, `listen` is the address
+//! on which a node listens.
 //!
 //! The time limit ends only the wait. The callee may still do the request afterwards, so a caller must treat
 //! [`CallError::TimedOut`] as an unknown outcome.
@@ -23,7 +24,7 @@ use super::peers::{Lane, Peers};
 use super::wire::WireError;
 use crate::ClusterParts;
 
-/// Why a call has no answer.
+/// Why a call has not succeeded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The callee may still do what was requested.
@@ -32,6 +33,8 @@ pub enum CallError {
     /// The callee does not know the method, and has done nothing.
     #[error("it runs an older version")]
     Unsupported,
+    /// The callee has answered with an error, or the connection has failed. The [`WireError`] tells whether
+    /// the request may have had an effect: after `Unknown`, it may.
     #[error(transparent)]
     Failed(#[from] WireError),
 }
@@ -51,6 +54,8 @@ impl From<CallError> for WireError {
 /// A request whose type selects the gRPC method, and the [`Lane`]: one of the connections to the peer.
 pub trait PeerRequest: Clone {
     type Answer;
+    /// The default is the connection for small messages, which never wait behind chunks, Raft snapshots or
+    /// probes.
     const LANE: Lane = Lane::Urgent;
 
     fn send(self, channel: Channel) -> BoxFuture<'static, Result<Self::Answer, Status>>;
@@ -102,7 +107,8 @@ peer_requests! {
 }
 
 /// Limits the time of a call that cannot use [`Peers::call`], because it needs larger messages or a stream.
-/// After the limit, the error is [`WireError::Unknown`].
+/// After the limit, the error is [`WireError::Unknown`]. A method that the callee does not know gives
+/// [`WireError::Malformed`], as [`CallError::Unsupported`] does after its conversion.
 pub(super) async fn timed<T>(
     limit: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,

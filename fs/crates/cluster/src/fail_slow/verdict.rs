@@ -4,14 +4,19 @@
 //! whether it lags behind the log, and how long a probe of 64 KiB takes on its link to each other node. The
 //! leader sends all reports to all nodes. The verdict depends on nothing else, so nodes with the same reports
 //! agree. The leader *hears* a node while its keep-alives, one message each second, arrive. The reports of
-//! other nodes are out of date, and are ignored.
+//! nodes that it does not hear are out of date, and are ignored.
 //!
 //! - A link is *slow* if all its probes of 10 s took over 30 ms, and five times as long as the best link of
 //!   the cluster. So if all links are equally slow, none counts.
 //! - A node is *fail-slow* if it lags, or if both ends call each of its links slow. Only links to nodes that
 //!   the leader hears count. A single slow link does not show which end is at fault.
 //! - A pair of nodes is *cut* if no probe of 64 KiB has passed between them for 10 s, although a third node
-//!   reaches both. The third node proves that both run, so a dead node is in no cut pair.
+//!   reaches both. The third node proves that both run, so a dead node is in no cut pair. A node that the
+//!   leader does not hear can be in one, as long as a third node reaches it.
+//!
+//! Each node measures and applies the 30 ms and the 10 s itself (`link.rs`). Its report calls a link
+//! *certain* if the probes of 10 s had the same result, and *steady* if they all passed, whether fast or
+//! slowly. The flag `lags` stays set until the lag has been short for a while, so it can outlast the lag.
 //!
 //! The choice of the leader, the transport of chunks and `status` use the verdict (docs/design/fail-slow.md).
 
@@ -28,7 +33,7 @@ use super::{PROBE_DATA, PROBE_TIMEOUT};
 /// A probe on a slow link takes at least this many times as long as on the best link of the cluster.
 const SLOWER_FACTOR_MIN: u64 = 5;
 
-/// A node that sends keep-alives, but lags or has a slow link.
+/// A node that sends keep-alives, but lags, or has only slow links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlowNode {
     /// The best rate of its links, if all are slow. It is 0 if large packets do not pass, and `None` if the
@@ -44,7 +49,9 @@ pub struct FailSlowVerdict {
     cut_pairs: BTreeSet<(NodeId, NodeId)>,
 }
 
-/// Whether a full probe passes the link before its timeout, however slowly.
+/// Whether a full probe passes the link before its timeout, however slowly. A probe can fail in two ways. If
+/// the peer does not answer at all, `probe_us` is `None`. If an empty probe passes and the full one fails, as
+/// with a wrong MTU, it is [`PROBE_TIMEOUT`], so the link can count as slow.
 fn carries_data(link: &LinkReport) -> bool {
     link.probe_us
         .is_some_and(|probe_us| Duration::from_micros(probe_us) < PROBE_TIMEOUT)

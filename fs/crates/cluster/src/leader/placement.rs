@@ -17,8 +17,12 @@
 //! 4. A new chunk travels along its group's nodes as a chain. In the groups that change anyway, the plan
 //!    spreads the first position of the chains evenly.
 //!
-//! No group has a node twice. With the same nodes and sizes, a second run changes nothing. The parameters
-//! `replicas`, `wanted` and `copies` are all numbers of nodes in a group.
+//! No group has a node twice. With the same nodes and sizes, a second run changes nothing. A device's weight
+//! changes with what other processes store on it. Small changes move nothing, because similar weights count
+//! as equal, and a move must gain more than [`GAIN_MIN`].
+//!
+//! The parameter `replicas` is the number of nodes that the cluster asks for in each group. `wanted` and
+//! `copies` are that number, limited to the nodes that can hold chunks.
 //!
 //! Each group's change is valid by itself. So the leader may commit only some of the changes, or be replaced
 //! between two of them: the next run begins with the table as it is then.
@@ -63,7 +67,8 @@ pub fn eligible(
     }
 }
 
-/// Whether some group has too few copies, and none of them on `node`.
+/// Whether some group has too few copies, and none of them on `node`. The plan may then still add the node to
+/// that group. So callers do not yet trust the node's report that it has all its chunks.
 #[must_use]
 pub fn is_needed(table: &[Vec<NodeId>], node: NodeId, replicas: usize) -> bool {
     table
@@ -195,9 +200,9 @@ impl PlacementPlan {
     }
 }
 
-/// Returns each node's share, in thousandths of a group. `groups` is the number of all groups in that unit,
-/// and each has `copies` replicas. A node whose device size is unknown keeps what it has `held`, as long as
-/// the others can take the rest.
+/// Returns each node's share, in thousandths of a group. `groups` is the number of all groups times
+/// [`GROUP`], and each group has `copies` replicas. A node whose device size is unknown keeps what it has
+/// `held`, as long as the others can take the rest.
 fn shares(
     candidates: &[StorageNode],
     held: &BTreeMap<NodeId, i64>,

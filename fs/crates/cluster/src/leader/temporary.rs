@@ -8,15 +8,17 @@
 //!
 //! The leader cannot be sure that a silent temporary node has ended. A mistake costs that machine its mount,
 //! but no change that an fsync has covered: a temporary node never votes, so no commit relies on its log. Nor
-//! can it use a lease (a permission to use an inode without asking) beside another node. The removal either
-//! passes its leases to the original node on the same machine, or first waits until they have run out
-//! (`renewal_ban.rs`).
+//! can a removed node that still runs use a lease (a permission to use an inode without asking) after another
+//! machine has got that lease. The removal either passes its leases to the original node on the same machine,
+//! or first waits until they have run out (`renewal_ban.rs`).
 
 use std::time::Duration;
 
 use raftstore::meta::{NodeId, NodeInfo};
 
-/// If a temporary node is silent for this long while its original node is back, its process has ended.
+/// If a temporary node is silent for this long while its original node is back, the leader assumes that its
+/// process has ended. The wait is needed because the original node also looks live while a temporary node
+/// starts: its machine still uses the original's id then.
 const ENDED_AFTER: Duration = Duration::from_secs(10);
 /// While its original node is not back, a temporary node may be silent for this long.
 const LOST_AFTER: Duration = Duration::from_hours(1);

@@ -23,16 +23,20 @@ use crate::dirty::RANGE_OVERHEAD_BYTES;
 use crate::dirty_file::Sizes;
 
 // The quota charges for each *extent*, the row that says where a range of a file is stored. A written range
-// adds up to two: its own, and one more if it splits an older extent. `Pending::growth_bytes_max` does not
-// count them, but uses the estimated memory of the ranges. That is an upper bound only as long as this holds.
+// adds up to two: its own, and one more if it splits an older extent. `Pending::growth_bytes_max` needs no
+// count of its own for them. It takes the ranges' estimated memory, which is their bytes plus
+// `RANGE_OVERHEAD_BYTES` for each. The assertion ensures that this overhead covers the charge for two
+// extents.
 const _: () = assert!(RANGE_OVERHEAD_BYTES >= 2 * EXTENT_CHARGE_BYTES);
 
 /// The pending changes of one project.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct PendingUsage {
-    /// The sum of the uncommitted bytes of the project's files. `Pending::edit` keeps it up to date.
+    /// The uncommitted bytes of the project's files, and their estimated memory. `Pending::edit` keeps it up
+    /// to date.
     pub(super) files: Sizes,
-    /// Number of the project's changes in the queue, including those that add nothing.
+    /// Number of the project's changes in the queue, including those that add nothing. `Pending::affects`
+    /// needs those too, because a commit of a removal lowers the usage.
     pub(super) changes: usize,
     /// The most that these changes add.
     pub(super) queued: Usage,
@@ -64,8 +68,10 @@ pub(super) fn effect_of(
     reply: &Reply,
     reader: &Reader,
 ) -> Result<Option<(ProjectId, Usage)>, KvError> {
-    // `charged` is the inode whose project pays. A name is charged by its length. A rename stays within one
-    // project, so it adds only the difference, if the new name is longer.
+    // The project of the inode in the reply pays. If the reply has no inode, that of `charged` does. A name
+    // is charged by its length, and so is a symlink's target (`new.target`). A rename stays within one
+    // project, because `apply` refuses others with EXDEV. So it adds only the difference, if the new name is
+    // longer.
     let (charged, inodes, bytes) = match (op, reply) {
         (
             Op::Create {
