@@ -411,7 +411,7 @@ pub(crate) struct InspectedContainer {
     #[serde(deserialize_with = "or_default")]
     pub(crate) config: ContainerConfig,
     #[serde(deserialize_with = "or_default")]
-    pub(crate) host_config: HostConfig,
+    pub(crate) host_config: InspectedHostConfig,
     #[serde(deserialize_with = "or_default")]
     pub(crate) state: ContainerState,
     #[serde(deserialize_with = "fitting_items")]
@@ -427,7 +427,7 @@ pub(crate) struct ContainerConfig {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct HostConfig {
+pub(crate) struct InspectedHostConfig {
     #[serde(deserialize_with = "or_default")]
     pub(crate) restart_policy: ContainerRestartPolicy,
     /// Set by `docker run --rm`.
@@ -512,12 +512,12 @@ pub(crate) struct Image {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Swarm {
     #[serde(deserialize_with = "or_default")]
-    pub(crate) join_tokens: JoinTokens,
+    pub(crate) join_tokens: InspectedTokens,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct JoinTokens {
+pub(crate) struct InspectedTokens {
     #[serde(deserialize_with = "or_default")]
     pub(crate) manager: Option<String>,
     #[serde(deserialize_with = "or_default")]

@@ -38,7 +38,7 @@ const RECOVERY_PROBES: u32 = 3;
 const BUSY_BYTES_PER_S: f64 = (4 << 20) as f64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ProbeOutcome {
+pub(super) enum LinkProbeOutcome {
     /// The peer answers. The time is `PROBE_TIMEOUT` if only an empty probe has passed, and the full one has
     /// failed.
     Took(Duration),
@@ -123,20 +123,20 @@ impl LinkMeter {
     }
 
     /// Records the outcome of a probe.
-    pub(super) fn note(&mut self, outcome: ProbeOutcome, now: Moment) {
+    pub(super) fn note(&mut self, outcome: LinkProbeOutcome, now: Moment) {
         let busy_bytes = BUSY_BYTES_PER_S * now.since(self.probed_at).as_secs_f64();
         let is_busy = std::mem::take(&mut self.traffic_bytes) as f64 > busy_bytes;
         let was_certain = self.is_certain();
         self.probed_at = now;
 
-        let has_passed = matches!(outcome, ProbeOutcome::Took(time) if time < PROBE_TIMEOUT);
+        let has_passed = matches!(outcome, LinkProbeOutcome::Took(time) if time < PROBE_TIMEOUT);
         self.passing_since = has_passed.then(|| self.passing_since.unwrap_or(now));
 
         // Other traffic explains a slow probe, so that one counts as only just fast.
         let time = match outcome {
-            ProbeOutcome::Took(time) if is_busy => Some(time.min(FAST_PROBE_MAX)),
-            ProbeOutcome::Took(time) => Some(time),
-            ProbeOutcome::NoAnswer => None,
+            LinkProbeOutcome::Took(time) if is_busy => Some(time.min(FAST_PROBE_MAX)),
+            LinkProbeOutcome::Took(time) => Some(time),
+            LinkProbeOutcome::NoAnswer => None,
         };
         let kind = ProbeKind::of(time);
         let kind_before = self.series.map(|series| ProbeKind::of(series.fastest));
@@ -160,7 +160,7 @@ impl LinkMeter {
         // This uses the measured time. A slow probe is repeated soon even on a busy link, because the counted
         // traffic may be from before a fault.
         self.is_trusted =
-            matches!(outcome, ProbeOutcome::Took(time) if time <= FAST_PROBE_MAX) && !may_be_luck;
+            matches!(outcome, LinkProbeOutcome::Took(time) if time <= FAST_PROBE_MAX) && !may_be_luck;
     }
 
     fn is_certain(&self) -> bool {
@@ -192,7 +192,10 @@ mod tests {
         let mut link = LinkMeter::default();
         for (second, time_ms) in (1..).zip(probes_ms) {
             link.note_traffic(traffic_mib << 20);
-            link.note(ProbeOutcome::Took(Duration::from_millis(*time_ms)), at_s(second));
+            link.note(
+                LinkProbeOutcome::Took(Duration::from_millis(*time_ms)),
+                at_s(second),
+            );
         }
         let report = link.report(2)?;
         report
@@ -204,10 +207,10 @@ mod tests {
     #[test]
     fn earlier_traffic_does_not_postpone_the_next_probe() {
         let (mut link, now) = (LinkMeter::default(), at_s(1));
-        link.note(ProbeOutcome::Took(Duration::from_millis(2)), now);
+        link.note(LinkProbeOutcome::Took(Duration::from_millis(2)), now);
         assert!(!link.is_due(now, 2));
         link.note_traffic(1 << 30);
-        link.note(ProbeOutcome::Took(Duration::from_millis(200)), at_s(2));
+        link.note(LinkProbeOutcome::Took(Duration::from_millis(200)), at_s(2));
         assert!(link.is_due(at_s(2), 2));
     }
 
@@ -215,7 +218,7 @@ mod tests {
     fn a_node_probes_fast_links_at_most_twenty_times_a_minute() {
         for (peers, interval_s) in [(2, 12), (4, 12), (11, 33)] {
             let mut link = LinkMeter::default();
-            link.note(ProbeOutcome::Took(Duration::from_millis(2)), Moment::START);
+            link.note(LinkProbeOutcome::Took(Duration::from_millis(2)), Moment::START);
             let due_s = (0..60).find(|second| link.is_due(at_s(*second), peers));
             assert_eq!(due_s, Some(interval_s));
             link.probe_soon();

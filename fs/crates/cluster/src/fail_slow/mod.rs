@@ -34,7 +34,7 @@ use raftstore::clock::Clock;
 use raftstore::meta::NodeId;
 
 use self::lag::LagMeter;
-use self::link::{LinkMeter, ProbeOutcome};
+use self::link::{LinkMeter, LinkProbeOutcome};
 pub use self::verdict::{FailSlowVerdict, SlowNode};
 use super::client::directory::Directory;
 use super::client::peers::{Lane, Peers};
@@ -179,14 +179,14 @@ impl FailSlowDetector {
         // tells a peer that does not answer at all from a link that drops only large packets. On such a link
         // the full probe fails, and is recorded as if it had taken `PROBE_TIMEOUT`.
         let outcome = match send(&[]).await {
-            Ok(_) => ProbeOutcome::Took(send(&PROBE_DATA).await.unwrap_or(PROBE_TIMEOUT)),
-            Err(_) => ProbeOutcome::NoAnswer,
+            Ok(_) => LinkProbeOutcome::Took(send(&PROBE_DATA).await.unwrap_or(PROBE_TIMEOUT)),
+            Err(_) => LinkProbeOutcome::NoAnswer,
         };
 
         // One of the probes has failed. The connection may hang, so the next probe gets a new one.
         if matches!(
             outcome,
-            ProbeOutcome::NoAnswer | ProbeOutcome::Took(PROBE_TIMEOUT)
+            LinkProbeOutcome::NoAnswer | LinkProbeOutcome::Took(PROBE_TIMEOUT)
         ) {
             peers.renew(listen, Lane::Probes);
         }

@@ -170,7 +170,7 @@ impl FailSlowVerdict {
 mod tests {
     use raftstore::testing::at_s;
 
-    use super::super::link::{LinkMeter, ProbeOutcome};
+    use super::super::link::{LinkMeter, LinkProbeOutcome};
     use super::*;
 
     /// Takes the probe times of the pairs 1-2, 1-3 and 2-3. 0 means no answer.
@@ -234,11 +234,11 @@ mod tests {
         let (mut cut, mut whole) = (LinkMeter::default(), LinkMeter::default());
         for second in 0..60 {
             let now = at_s(second);
-            cut.note(ProbeOutcome::NoAnswer, now);
+            cut.note(LinkProbeOutcome::NoAnswer, now);
             let outcome = match second {
-                15 | 22 => ProbeOutcome::Took(Duration::from_millis(80)),
-                40 => ProbeOutcome::NoAnswer,
-                _ => ProbeOutcome::Took(Duration::from_millis(2)),
+                15 | 22 => LinkProbeOutcome::Took(Duration::from_millis(80)),
+                40 => LinkProbeOutcome::NoAnswer,
+                _ => LinkProbeOutcome::Took(Duration::from_millis(2)),
             };
             whole.note(outcome, now);
             let one = progress([cut.report(2), whole.report(3)]);
