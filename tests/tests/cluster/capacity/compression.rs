@@ -25,6 +25,20 @@ pub(crate) fn offered_bytes(node: &Node) -> u64 {
     space.f_bavail * space.f_frsize
 }
 
+/// Damages a compressed frame in the middle of the largest pack. The first records of a pack can belong to a removed file, and the
+/// scrub does not read those.
+fn damage_a_live_frame(node: &Node) {
+    const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+    let name = sh(&node.store, "ls -S chunks/pack-* | head -n 1");
+    let path = node.store.join(name.trim());
+    let mut pack = fs::read(&path).unwrap();
+
+    let middle = pack.len() / 2;
+    let frame = pack[middle..].windows(4).position(|bytes| bytes == ZSTD_MAGIC);
+    pack[middle + frame.expect("the pack has compressed frames")] ^= 0xff;
+    fs::write(path, pack).unwrap();
+}
+
 #[test]
 fn text_shrinks_on_each_node_that_wants_it_and_all_readers_get_it_back() {
     let cluster = Cluster::own("compression", Options::default());
@@ -65,10 +79,7 @@ fn text_shrinks_on_each_node_that_wants_it_and_all_readers_get_it_back() {
         (second.status().chunks_count() == plain.status().chunks_count()).then_some(())
     });
     second.stop();
-    sh(
-        &second.store,
-        "for pack in chunks/pack-*; do printf damage | dd of=$pack bs=1 seek=9000 conv=notrunc; done",
-    );
+    damage_a_live_frame(second);
     cluster.start(1);
     cluster.wait_healthy();
     let _ = second.cli_ok(&["scrub", "--now"]);
