@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
+use bramble_tests::corrupt::{files_below, flip_bits};
 use bramble_tests::{Cluster, Node, Options, Seed, sh, wait_for, wait_for_ok};
 use rand::Rng as _;
 
@@ -29,14 +30,14 @@ pub(crate) fn offered_bytes(node: &Node) -> u64 {
 /// scrub does not read those.
 fn damage_a_live_frame(node: &Node) {
     const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-    let name = sh(&node.store, "ls -S chunks/pack-* | head -n 1");
-    let path = node.store.join(name.trim());
-    let mut pack = fs::read(&path).unwrap();
+    let files = files_below(&node.store.join("chunks"));
+    let (largest, _) = &files[0];
+    let pack = fs::read(largest).unwrap();
 
     let middle = pack.len() / 2;
     let frame = pack[middle..].windows(4).position(|bytes| bytes == ZSTD_MAGIC);
-    pack[middle + frame.expect("the pack has compressed frames")] ^= 0xff;
-    fs::write(path, pack).unwrap();
+    let offset = (middle + frame.expect("the pack has compressed frames")) as u64;
+    flip_bits(&mut Seed::new(), largest, offset..offset + 1, 1);
 }
 
 #[test]
